@@ -1,4 +1,5 @@
-//! Commands for administration: nodes, pools, queues, users, settings.
+//! Arguments of the administrative commands: nodes, pools, queues, workspaces, volumes, file
+//! servers, secrets, the cluster and its contexts.
 
 use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};
@@ -102,7 +103,7 @@ pub struct DrainArgs {
     pub wait: bool,
 }
 
-/// Parses the time at which something starts.
+/// Parses the start time of a drain or a reservation, ignoring case.
 pub(crate) fn start_time(text: &str) -> Result<Time, String> {
     Time::parse(&text.to_lowercase(), Direction::Future)
 }

@@ -1,4 +1,4 @@
-//! Commands for the daemons: coordinators, agents, services, and the development cluster.
+//! Arguments of the commands for coordinators, agents, the provider and the development cluster.
 
 use clap::{Args, Subcommand};
 use std::net::SocketAddr;
@@ -132,7 +132,8 @@ pub struct CoordinatorAddressArgs {
     pub settings: SettingsArgs,
 }
 
-/// Reads the new address of a coordinator.
+/// Parses `[ID=]HOST:PORT` into a coordinator id and an address. The id is `None` if it is omitted,
+/// which selects the local coordinator.
 fn new_address(text: &str) -> Result<(Option<u64>, String), String> {
     match text.split_once('=') {
         None => Ok((None, text.into())),
@@ -359,7 +360,7 @@ pub struct DevArgs {
     pub gpus_fake: Option<u16>,
 }
 
-/// Reads a number of coordinators.
+/// Parses the number of coordinators, which must be 1, 3 or 5.
 fn odd(text: &str) -> Result<u16, String> {
     match text {
         "1" => Ok(1),

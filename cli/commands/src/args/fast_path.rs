@@ -1,50 +1,56 @@
-//! Parses the commands that scripts run in loops, without building the parsers of all others.
-//! Errors and help come from the complete parser.
+//! A fast parser for the commands that scripts run in loops: it builds only the clap definition of
+//! the requested command. Errors and help always come from the complete parser.
 
 use super::{Cli, Command, Global};
 use clap::{Args, FromArgMatches, Subcommand};
 use std::ffi::OsString;
 
-/// The same result as the complete parser, or none.
+/// Returns the same result as the complete parser, or `None` if the caller must use that parser.
+/// `arguments` starts with the program's name.
 pub(super) fn parse(arguments: &[OsString]) -> Option<Cli> {
-    let own = arguments.get(1..)?;
-    match own.first()?.to_str()? {
-        "run" => single(own, Command::Run),
-        "submit" => single(own, Command::Submit),
-        "ls" => single(own, Command::Ls),
-        "show" => single(own, Command::Show),
-        "why" => single(own, Command::Why),
-        "logs" => single(own, Command::Logs),
-        "wait" => single(own, Command::Wait),
-        "cancel" => single(own, Command::Cancel),
-        "results" => single(own, Command::Results),
-        "metrics" => single(own, Command::Metrics),
-        "files" => group(own, Command::Files),
-        "node" => group(own, Command::Node),
-        "pool" => group(own, Command::Pool),
-        "queue" => group(own, Command::Queue),
-        "user" => group(own, Command::User),
-        "machine" => group(own, Command::Machine),
-        "cluster" => group(own, Command::Cluster),
+    let command_line = arguments.get(1..)?;
+    match command_line.first()?.to_str()? {
+        "run" => single(command_line, Command::Run),
+        "submit" => single(command_line, Command::Submit),
+        "ls" => single(command_line, Command::Ls),
+        "show" => single(command_line, Command::Show),
+        "why" => single(command_line, Command::Why),
+        "logs" => single(command_line, Command::Logs),
+        "wait" => single(command_line, Command::Wait),
+        "cancel" => single(command_line, Command::Cancel),
+        "results" => single(command_line, Command::Results),
+        "metrics" => single(command_line, Command::Metrics),
+        "files" => group(command_line, Command::Files),
+        "node" => group(command_line, Command::Node),
+        "pool" => group(command_line, Command::Pool),
+        "queue" => group(command_line, Command::Queue),
+        "user" => group(command_line, Command::User),
+        "machine" => group(command_line, Command::Machine),
+        "cluster" => group(command_line, Command::Cluster),
         _ => None,
     }
 }
 
-fn single<T: Args>(arguments: &[OsString], variant: fn(T) -> Command) -> Option<Cli> {
-    parse_with(T::augment_args, arguments, variant)
+/// Parses a command without subcommands, such as `yard ls`.
+fn single<T: Args>(arguments: &[OsString], to_command: fn(T) -> Command) -> Option<Cli> {
+    parse_with(T::augment_args, arguments, to_command)
 }
 
-fn group<T: Subcommand>(arguments: &[OsString], variant: fn(T) -> Command) -> Option<Cli> {
-    parse_with(T::augment_subcommands, arguments, variant)
+/// Parses a command with subcommands, such as `yard node`.
+fn group<T: Subcommand>(arguments: &[OsString], to_command: fn(T) -> Command) -> Option<Cli> {
+    parse_with(T::augment_subcommands, arguments, to_command)
 }
 
+/// Parses `arguments`, which start with the command's name, with a parser that has only the global
+/// flags and the arguments that `add_arguments` defines. `to_command` is the variant of
+/// [`Command`].
 fn parse_with<T: FromArgMatches>(
-    define: fn(clap::Command) -> clap::Command,
+    add_arguments: fn(clap::Command) -> clap::Command,
     arguments: &[OsString],
-    variant: fn(T) -> Command,
+    to_command: fn(T) -> Command,
 ) -> Option<Cli> {
-    let parser = define(Global::augment_args(clap::Command::new("yard")));
+    let parser = add_arguments(Global::augment_args(clap::Command::new("yard")));
     let matches = parser.try_get_matches_from(arguments).ok()?;
-    let command = variant(T::from_arg_matches(&matches).ok()?);
+    let command = to_command(T::from_arg_matches(&matches).ok()?);
     Some(Cli { global: Global::from_arg_matches(&matches).ok()?, command })
 }

@@ -1,4 +1,4 @@
-//! Commands about files of jobs and volumes.
+//! Arguments of `yard files`, which accesses the files of jobs and volumes.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -97,7 +97,7 @@ pub struct FilesSpot {
 }
 
 impl FilesSpot {
-    /// Converts the flags for the SDK.
+    /// Converts the flags to the SDK's [`FileScope`].
     pub(crate) fn scope(&self) -> FileScope {
         FileScope {
             attempt: self.attempt,

@@ -3,7 +3,7 @@
 use clap::Command;
 use std::ffi::OsString;
 
-/// The commands of daily work, which `yard` and `yard -h` list.
+/// The everyday commands, which `yard` and `yard -h` list.
 const COMMON_COMMANDS: [&str; 12] = [
     "run", "submit", "ls", "show", "why", "logs", "top", "exec", "cancel", "files", "login", "dev",
 ];
@@ -14,10 +14,11 @@ Example: yard run --gpus 1 --code . -- python3 train.py
 `yard --help` lists all commands and the global options.
 `yard help COMMAND` shows the flags and examples of a command.";
 
-/// A group without examples of its own shows one for each of this many subcommands.
+/// A command group without examples of its own shows one example for each of its first subcommands,
+/// up to this many.
 const GROUP_EXAMPLES_MAX: usize = 3;
 
-/// The top-level commands by audience, in the order of the help.
+/// The headings of `yard --help` in order, each with the space-separated names of its commands.
 pub(super) const GROUPS: [(&str, &str); 6] = [
     (
         "Run jobs",
@@ -55,8 +56,9 @@ Select a job by id (812), name, `last` or `@2` (your second-latest), and array t
 Exit codes: 0 success, 1 rejected, 64 usage error or invalid job file, 66 not found,
 69 no coordinator reachable, 77 permission denied. `run` and `wait` exit with the job's code.";
 
-/// The definition of all commands with their help, for a command line that prints help.
-/// `--help` and `help` list all commands. Otherwise the top-level help is the first page.
+/// Returns the definition of all commands with their examples and help templates. If `arguments`
+/// contain `--help` or `help`, the top-level help is the overview of all commands. Otherwise it is
+/// the short first page.
 pub(super) fn documented(arguments: &[OsString]) -> Command {
     let root = super::command().mut_subcommands(|command| with_examples(command, ""));
     let heading = "{about-with-newline}\n{usage-heading} {usage}\n";
@@ -78,15 +80,16 @@ fn common_commands(root: &Command) -> String {
     rows.collect::<Vec<_>>().concat()
 }
 
-/// The grouped list of commands. Scripts find commands in it as in clap's own list: it has no
+/// Renders all commands by category. Scripts can parse the result like clap's own list: it has no
 /// blank line, and only commands are indented by two spaces.
 fn overview(root: &Command) -> String {
     let mut lines = Vec::new();
     for (title, names) in GROUPS {
         lines.push(format!(" {title}:\n"));
         for name in names.split(' ') {
-            let text = root.find_subcommand(name).map_or_else(|| HELP_SUMMARY.into(), summary);
-            lines.push(format!("  {name:<12} {text}\n"));
+            let description =
+                root.find_subcommand(name).map_or_else(|| HELP_SUMMARY.into(), summary);
+            lines.push(format!("  {name:<12} {description}\n"));
         }
     }
     lines.concat()
@@ -98,9 +101,10 @@ pub(super) fn summary(command: &Command) -> String {
     command.get_visible_aliases().fold(about, |text, alias| format!("{text} (alias: {alias})"))
 }
 
-/// Adds the examples to a command and its subcommands. `parent` is a path such as `node`.
-fn with_examples(command: Command, parent: &str) -> Command {
-    let path = format!("{parent} {}", command.get_name());
+/// Adds the examples to a command and its subcommands. `parent_path` is the path of the enclosing
+/// command, such as `node`; it is empty at the top level.
+fn with_examples(command: Command, parent_path: &str) -> Command {
+    let path = format!("{parent_path} {}", command.get_name());
     let path = path.trim_start();
     let text = examples(path).map_or_else(|| group_examples(&command, path), String::from);
     command
@@ -108,15 +112,16 @@ fn with_examples(command: Command, parent: &str) -> Command {
         .after_help(format!("Examples:\n  {}", text.replace('\n', "\n  ")))
 }
 
-/// The first example of each of a group's first subcommands, with its comment.
+/// Returns the examples of a command group that has none of its own: the first example, with its
+/// comment, of each of its first subcommands.
 fn group_examples(group: &Command, path: &str) -> String {
     let sections = group
         .get_subcommands()
         .filter_map(|subcommand| examples(&format!("{path} {}", subcommand.get_name())));
     let mut lines = Vec::new();
     for section in sections.take(GROUP_EXAMPLES_MAX) {
-        let comments = section.lines().take_while(|line| line.starts_with('#')).count();
-        lines.extend(section.lines().take(comments + 1));
+        let comment_line_count = section.lines().take_while(|line| line.starts_with('#')).count();
+        lines.extend(section.lines().take(comment_line_count + 1));
     }
     lines.join("\n")
 }
@@ -128,19 +133,21 @@ pub(super) fn examples(path: &str) -> Option<&'static str> {
 
 /// The command path and the text of each section of the examples.
 fn sections() -> impl Iterator<Item = (&'static str, &'static str)> {
-    EXAMPLES.trim_end().split("\n\n").filter_map(|it| it.strip_prefix('[')?.split_once("]\n"))
+    let sections = EXAMPLES.trim_end().split("\n\n");
+    sections.filter_map(|section| section.strip_prefix('[')?.split_once("]\n"))
 }
 
 /// A command and all visible commands below it except `help`, each with its path.
 #[cfg(test)]
 pub(super) fn descendants<'a>(command: &'a Command, path: &str) -> Vec<(String, &'a Command)> {
-    let mut all = vec![(path.to_string(), command)];
+    let mut commands = vec![(path.to_string(), command)];
     for child in command.get_subcommands() {
         if !child.is_hide_set() && child.get_name() != "help" {
-            all.extend(descendants(child, format!("{path} {}", child.get_name()).trim_start()));
+            commands
+                .extend(descendants(child, format!("{path} {}", child.get_name()).trim_start()));
         }
     }
-    all
+    commands
 }
 
 #[cfg(test)]
@@ -149,11 +156,13 @@ mod tests {
     use crate::args::{Cli, command};
     use clap::error::ErrorKind;
 
+    /// Parses a command line that must fail. Clap also returns the help text as an error.
     fn printed(line: &str) -> clap::Error {
         Cli::of("1", "1", line.split(' ').map(OsString::from)).unwrap_err()
     }
 
-    /// The `yard` commands of a shell line that may have single quotes, pipes and redirections.
+    /// Extracts the arguments of each `yard` command from a shell line, which may have single
+    /// quotes, pipes and redirections.
     fn invocations(line: &str) -> Vec<Vec<String>> {
         let mut is_quoted = false;
         let words = line.split(|c: char| {
@@ -161,20 +170,21 @@ mod tests {
             c == ' ' && !is_quoted
         });
         let words: Vec<&str> = words.collect();
-        let mut found = Vec::new();
-        for stage in words.split(|word| ["|", "<", ">"].contains(word)) {
-            if stage.first() == Some(&"yard") {
-                found.push(stage.iter().map(|word| word.replace('\'', "")).collect());
+        let mut invocations = Vec::new();
+        for segment in words.split(|word| ["|", "<", ">"].contains(word)) {
+            if segment.first() == Some(&"yard") {
+                invocations.push(segment.iter().map(|word| word.replace('\'', "")).collect());
             }
         }
-        found
+        invocations
     }
 
     /// The path of the command that the arguments select.
     fn selected(arguments: &[String]) -> String {
         let parsed = command().try_get_matches_from(arguments);
         let matches = parsed.unwrap_or_else(|error| panic!("{arguments:?}: {error}"));
-        let levels = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand());
+        let levels =
+            std::iter::successors(matches.subcommand(), |(_, submatches)| submatches.subcommand());
         levels.map(|(name, _)| name).collect::<Vec<_>>().join(" ")
     }
 
@@ -182,11 +192,16 @@ mod tests {
     fn every_command_and_argument_has_help_that_stands_alone() {
         let root = command();
         for (path, command) in descendants(&root, "") {
-            let arguments = command.get_arguments().map(|it| (it.get_id().as_str(), it.get_help()));
+            let arguments = command
+                .get_arguments()
+                .map(|argument| (argument.get_id().as_str(), argument.get_help()));
             for (name, help) in arguments.chain([("", command.get_about())]) {
                 let help = help.map(ToString::to_string).unwrap_or_default();
-                let first = help.split(' ').next().unwrap();
-                assert!(!["", "It", "Its", "Of"].contains(&first), "yard {path} {name}: {help:?}");
+                let first_word = help.split(' ').next().unwrap();
+                assert!(
+                    !["", "It", "Its", "Of"].contains(&first_word),
+                    "yard {path} {name}: {help:?}"
+                );
             }
         }
     }
@@ -205,8 +220,8 @@ mod tests {
                 let runs_command = |arguments: &Vec<String>| {
                     format!("{} ", selected(arguments)).starts_with(&format!("{path} "))
                 };
-                let count = invocations(line).into_iter().filter(runs_command).count();
-                assert!(count > 0, "not an example of {path}: {line}");
+                let invocation_count = invocations(line).into_iter().filter(runs_command).count();
+                assert!(invocation_count > 0, "not an example of {path}: {line}");
             }
         }
     }
@@ -218,7 +233,10 @@ mod tests {
         let commands = descendants(&root, "");
         for (path, text) in sections() {
             assert_eq!(examples(path), Some(text), "yard {path} has two sections");
-            assert!(commands.iter().any(|(known, _)| known == path), "no command yard {path}");
+            assert!(
+                commands.iter().any(|(command_path, _)| command_path == path),
+                "no command yard {path}"
+            );
         }
     }
 
@@ -233,16 +251,16 @@ mod tests {
 
     #[test]
     fn the_fast_path_parses_the_examples_like_the_complete_parser() {
-        let mut count = 0;
+        let mut compared_count = 0;
         for example in EXAMPLES.lines().flat_map(invocations) {
             let mut arguments: Vec<OsString> = example.iter().map(Into::into).collect();
             arguments.insert(2, "--context=other".into());
             let Some(fast) = crate::args::fast_path::parse(&arguments) else { continue };
             let complete: Cli = clap::Parser::try_parse_from(&arguments).unwrap();
             assert_eq!(format!("{fast:?}"), format!("{complete:?}"));
-            count += 1;
+            compared_count += 1;
         }
-        assert!(count > 40, "{count}");
+        assert!(compared_count > 40, "{compared_count}");
     }
 
     #[test]
@@ -251,9 +269,10 @@ mod tests {
         let mut defined: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
         defined.push("help");
         defined.sort_unstable();
-        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, it)| it.split(' ')).collect();
-        grouped.sort_unstable();
-        assert_eq!(grouped, defined);
+        let mut categorized: Vec<&str> =
+            GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+        categorized.sort_unstable();
+        assert_eq!(categorized, defined);
     }
 
     #[test]
@@ -266,8 +285,8 @@ mod tests {
             assert!(help.lines().count() <= 22, "{help}");
             assert!(help.lines().all(|row| row.len() < 80), "{help}");
             let rows = help.lines().filter_map(|row| row.strip_prefix("  "));
-            let listed: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
-            assert_eq!(listed, COMMON_COMMANDS);
+            let listed_commands: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
+            assert_eq!(listed_commands, COMMON_COMMANDS);
             assert!(help.contains("`yard --help`"), "{help}");
             let example = help.lines().find_map(|row| row.strip_prefix("Example: ")).unwrap();
             assert_eq!(selected(&invocations(example)[0]), "run");
@@ -278,11 +297,15 @@ mod tests {
     fn the_overview_lists_every_command_in_one_block() {
         for line in ["yard --help", "yard help"] {
             let help = printed(line).to_string();
-            let (_, rest) = help.split_once("\nCommands:\n").unwrap();
-            let (block, options) = rest.split_once("\n\n").unwrap();
+            let (_, after_heading) = help.split_once("\nCommands:\n").unwrap();
+            let (block, options) = after_heading.split_once("\n\n").unwrap();
             let rows = block.lines().filter_map(|row| row.strip_prefix("  "));
-            let listed: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
-            assert_eq!(listed.join(" "), GROUPS.map(|(_, names)| names).join(" "), "{line}");
+            let listed_commands: Vec<&str> = rows.filter_map(|row| row.split(' ').next()).collect();
+            assert_eq!(
+                listed_commands.join(" "),
+                GROUPS.map(|(_, names)| names).join(" "),
+                "{line}"
+            );
             assert!(block.lines().all(|row| row.len() <= 100), "{block}");
             assert!(options.contains("--context") && options.contains("--version"), "{options}");
         }

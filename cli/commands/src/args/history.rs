@@ -8,16 +8,18 @@ use yard_common::spec::time::{Direction, Time};
 /// A time in the past. A date or a time without an offset is in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PastTime {
-    /// In milliseconds before now.
+    /// This many milliseconds before now.
     Ago(u64),
-    /// In milliseconds since 1970.
+    /// Wall-clock time, in milliseconds since the Unix epoch.
     At(u64),
 }
 
 impl PastTime {
+    /// Returns the time in milliseconds since the Unix epoch. `Ago` counts back from the local
+    /// clock.
     pub(crate) fn wall_ms(self) -> u64 {
         match self {
-            PastTime::Ago(ms) => yard_sdk::now_wall_ms().saturating_sub(ms),
+            PastTime::Ago(age_ms) => yard_sdk::now_wall_ms().saturating_sub(age_ms),
             PastTime::At(wall_ms) => wall_ms,
         }
     }
@@ -29,7 +31,7 @@ impl FromStr for PastTime {
     fn from_str(text: &str) -> Result<PastTime, String> {
         match Time::parse(text, Direction::Past)? {
             Time::At(wall_ms) | Time::Civil(wall_ms) => Ok(PastTime::At(wall_ms)),
-            Time::Ago(ms) => Ok(PastTime::Ago(ms)),
+            Time::Ago(age_ms) => Ok(PastTime::Ago(age_ms)),
             Time::After(delay) if delay.ms() == 0 => Ok(PastTime::Ago(0)),
             Time::After(_) | Time::OfDay { .. } => Err(Direction::Past.accepted_forms().into()),
         }
@@ -176,12 +178,16 @@ pub struct AuditArgs {
 mod tests {
     use super::*;
 
+    const HOUR_MS: u64 = 3_600_000;
+    const DAY_MS: u64 = 24 * HOUR_MS;
+
     #[test]
     fn a_time_is_a_month_a_date_a_timestamp_or_a_duration() {
         for text in ["1971-01", "1971-01-01", "1971-01-01T00:00:00", "1971-01-01T02:00:00+02:00"] {
-            assert_eq!(text.parse(), Ok(PastTime::At(365 * 86_400_000)), "{text}");
+            assert_eq!(text.parse(), Ok(PastTime::At(365 * DAY_MS)), "{text}");
         }
-        assert_eq!("1-12".parse(), Ok(PastTime::Ago(36 * 3_600_000)));
+        // Slurm's DAYS-HOURS format.
+        assert_eq!("1-12".parse(), Ok(PastTime::Ago(36 * HOUR_MS)));
         for text in ["2027-02-30", "2027-13", "yesterday", ""] {
             assert!(text.parse::<PastTime>().unwrap_err().contains("valid date"), "{text}");
         }
@@ -192,7 +198,7 @@ mod tests {
         for (text, days) in
             [("3650d", 3_650), ("3650 days ago", 3_650), ("100w", 700), ("1d24h", 2)]
         {
-            assert_eq!(text.parse(), Ok(PastTime::Ago(days * 86_400_000)), "{text}");
+            assert_eq!(text.parse(), Ok(PastTime::Ago(days * DAY_MS)), "{text}");
         }
         assert_eq!("99999999999999d".parse::<PastTime>().unwrap().wall_ms(), 0);
         assert!("2y".parse::<PastTime>().unwrap_err().contains("write days: 365d"));

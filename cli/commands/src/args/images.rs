@@ -1,4 +1,4 @@
-//! The command line of `yard image`.
+//! The arguments of `yard image`.
 
 use clap::{ArgGroup, Args, Subcommand};
 
@@ -50,7 +50,8 @@ pub struct ImageNodes {
 }
 
 impl ImageNodes {
-    /// For commands that change something: a forgotten flag must not mean the whole cluster.
+    /// Returns an argument group that requires `--node` or `--pool`. Commands that modify nodes use
+    /// it, so that a forgotten flag does not select the whole cluster.
     fn are_named() -> ArgGroup {
         ArgGroup::new("nodes").args(["node", "pool"]).required(true)
     }

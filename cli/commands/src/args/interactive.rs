@@ -5,7 +5,7 @@ use clap::Args;
 use std::str::FromStr;
 use yard_common::spec::time::DurationMs;
 
-/// A shorter idle limit could pass before the user has connected.
+/// The shortest idle limit. A shorter one could expire before the user has connected.
 const IDLE_LIMIT_MS_MIN: u64 = 5_000;
 
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ pub struct NotebookArgs {
     pub fields: FieldFlags,
 }
 
-/// The value of `--idle-limit`; none: no limit.
+/// The value of `--idle-limit`. `None` disables the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdleLimit(pub Option<DurationMs>);
 
@@ -37,7 +37,8 @@ impl FromStr for IdleLimit {
     type Err = String;
 
     fn from_str(text: &str) -> Result<IdleLimit, String> {
-        if ["none", "never", "off", "0"].contains(&&*text.trim().to_ascii_lowercase()) {
+        let keyword = text.trim().to_ascii_lowercase();
+        if ["none", "never", "off", "0"].contains(&keyword.as_str()) {
             return Ok(IdleLimit(None));
         }
         let limit: DurationMs = text.parse()?;

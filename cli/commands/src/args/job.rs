@@ -1,4 +1,4 @@
-//! Commands about jobs.
+//! Arguments of the commands that submit, inspect and change jobs.
 
 use super::{PastTime, SortArgs};
 use clap::builder::NonEmptyStringValueParser;
@@ -126,7 +126,7 @@ pub struct FieldFlags {
 }
 
 impl SubmissionArgs {
-    /// The job as the SDK takes it.
+    /// Converts the arguments to the SDK's description of a job to submit.
     pub(crate) fn source(&self) -> yard_sdk::JobSource {
         let SubmissionArgs {
             file,
@@ -233,7 +233,7 @@ pub struct ExecArgs {
 }
 
 impl ExecArgs {
-    /// Whether the program gets a terminal.
+    /// Returns whether the remote program gets a pseudo-terminal.
     pub(crate) fn is_on_terminal(&self) -> bool {
         self.pty || (!self.no_pty && crate::terminal::is_there())
     }
@@ -288,13 +288,15 @@ impl FromStr for PortPair {
     type Err = String;
 
     fn from_str(text: &str) -> Result<PortPair, String> {
-        let (here, there) = text.split_once(':').unwrap_or((text, text));
-        let port = |text: &str| {
-            let plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-            text.parse::<u16>().ok().filter(|_| plain)
+        let (local, remote) = text.split_once(':').unwrap_or((text, text));
+        let parse_port = |text: &str| {
+            let is_all_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+            text.parse::<u16>().ok().filter(|_| is_all_digits)
         };
-        match (port(here), port(there)) {
-            (Some(here), Some(there)) if there > 0 => Ok(PortPair { here, there }),
+        match (parse_port(local), parse_port(remote)) {
+            (Some(local), Some(remote)) if remote > 0 => {
+                Ok(PortPair { here: local, there: remote })
+            }
             _ => Err("write PORT or LOCAL:PORT, such as 8888 or 9000:8888".into()),
         }
     }
@@ -488,10 +490,11 @@ pub struct SetArgs {
     pub max_running: Option<u32>,
 }
 
-/// Parses a priority as in a job file. The cluster checks the range.
+/// Parses a priority: a number, or a name such as `high` as in a job file. The coordinator checks
+/// the range of a number.
 fn priority(text: &str) -> Result<i32, String> {
-    let of_word = |_| text.parse::<Priority>().map(|priority| priority.get().into());
-    text.parse().or_else(of_word)
+    let parse_name = |_| text.parse::<Priority>().map(|priority| priority.get().into());
+    text.parse().or_else(parse_name)
 }
 
 #[derive(Debug, Args)]

@@ -83,7 +83,8 @@ pub struct ProvisioningArgs {
     pub reset_backoff: bool,
 }
 
-/// How long a machine is kept for its data; none: for ever.
+/// The value of `--keep-at-most`: how long a machine that cannot save its data is kept before it is
+/// deleted. `None` means no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeepLimit(pub Option<DurationMs>);
 

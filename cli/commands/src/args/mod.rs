@@ -1,6 +1,6 @@
 //! The command line: commands, flags, and their help.
 //!
-//! Flags are only read here. What they mean is decided by the commands.
+//! This module only parses the arguments. The module `command` interprets them.
 #![expect(missing_docs, reason = "clap turns doc comments into help text")]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "help text")]
 
@@ -55,30 +55,31 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Parses the arguments. `-V` prints `version`, and `--version` prints `long_version`.
+    /// Parses the command line, which starts with the program's name. `-V` prints `version`, and
+    /// `--version` prints `long_version`.
     ///
     /// # Errors
-    /// If the arguments are invalid, or ask for the help or the version.
+    /// If the arguments are invalid, or request the help or the version.
     pub fn of(
         version: &'static str,
         long_version: &'static str,
-        words: impl IntoIterator<Item = OsString>,
+        arguments: impl IntoIterator<Item = OsString>,
     ) -> Result<Cli, clap::Error> {
-        let words = typos::with_flag_dashes(words);
-        if let Some(cli) = fast_path::parse(&words) {
+        let arguments = typos::with_flag_dashes(arguments);
+        if let Some(cli) = fast_path::parse(&arguments) {
             return Ok(cli);
         }
         let parse = |command: clap::Command| {
-            command.version(version).long_version(long_version).try_get_matches_from(&words)
+            command.version(version).long_version(long_version).try_get_matches_from(&arguments)
         };
-        // The examples and the command groups are added only when help is about to be printed.
-        let found = parse(command()).or_else(|error| match error.kind() {
+        // The examples and the help categories are added only when help is about to be printed.
+        let matches = parse(command()).or_else(|error| match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-                parse(help::documented(&words))
+                parse(help::documented(&arguments))
             }
             _ => Err(error),
         })?;
-        Cli::from_arg_matches(&found)
+        Cli::from_arg_matches(&matches)
     }
 }
 
@@ -305,7 +306,7 @@ pub struct CompletionArgs {
     pub shell: clap_complete::Shell,
 }
 
-/// Parses the value of `--output`.
+/// Returns the value parser of `--output`.
 fn format_parser() -> impl TypedValueParser<Value = Format> {
     const FORMATS: [(&str, Format, &str); 7] = [
         ("table", Format::Table, "Human-readable table"),
@@ -319,11 +320,12 @@ fn format_parser() -> impl TypedValueParser<Value = Format> {
     let values = FORMATS.map(|(name, _, help)| PossibleValue::new(name).help(help));
     PossibleValuesParser::new(values).map(|value| {
         let entry = FORMATS.iter().find(|(name, ..)| *name == value);
-        entry.expect("the parser accepts only these names").1
+        let (_, format, _) = entry.expect("the parser accepts only these names");
+        *format
     })
 }
 
-/// The definition of all commands, without the examples and groups of the help.
+/// Returns the clap definition of all commands, without the help's examples and categories.
 pub fn command() -> clap::Command {
     Cli::command()
 }
@@ -348,8 +350,9 @@ mod tests {
             "yard submit a.yaml --context b",
             "yard submit",
         ] {
-            let short = Cli::of("1", "1", line.split(' ').map(OsString::from));
-            assert_eq!(format!("{:?}", short.ok()), format!("{:?}", parse(line).ok()), "{line}");
+            let fast = Cli::of("1", "1", line.split(' ').map(OsString::from)).ok();
+            let complete = parse(line).ok();
+            assert_eq!(format!("{fast:?}"), format!("{complete:?}"), "{line}");
         }
     }
 
@@ -362,46 +365,46 @@ mod tests {
     #[test]
     fn the_workspace_flag_sets_the_job_field() {
         let cli = parse("yard submit --workspace vision -- true").unwrap();
-        let Command::Submit(submit) = cli.command else { panic!("submit") };
-        assert_eq!(submit.submit.source().fields.workspace.as_deref(), Some("vision"));
+        let Command::Submit(args) = cli.command else { panic!("submit") };
+        assert_eq!(args.submit.source().fields.workspace.as_deref(), Some("vision"));
     }
 
     #[test]
     fn the_help_states_the_maximum_token_lifetime() {
-        let bound = yard_present::text::duration(yard_common::limits::TOKEN_LIFE_MS_MAX);
+        let lifetime_max = yard_present::text::duration(yard_common::limits::TOKEN_LIFE_MS_MAX);
         for line in ["yard node invite --help", "yard user invite ann --help"] {
             let help = parse(line).unwrap_err().to_string();
-            assert!(help.contains(&format!("at most {bound}")), "{help}");
+            assert!(help.contains(&format!("at most {lifetime_max}")), "{help}");
         }
     }
 
     #[test]
     fn a_command_follows_two_dashes_untouched() {
         let cli = parse("yard run --nodes 2 -- python3 train.py --lr 3 -o x").unwrap();
-        let Command::Run(run) = cli.command else { panic!("run") };
-        assert_eq!(run.submit.words, ["python3", "train.py", "--lr", "3", "-o", "x"]);
-        assert_eq!(run.submit.file, None);
-        assert_eq!(run.submit.fields.nodes.as_deref(), Some("2"));
+        let Command::Run(args) = cli.command else { panic!("run") };
+        assert_eq!(args.submit.words, ["python3", "train.py", "--lr", "3", "-o", "x"]);
+        assert_eq!(args.submit.file, None);
+        assert_eq!(args.submit.fields.nodes.as_deref(), Some("2"));
         assert_eq!(cli.global.output, None);
     }
 
     #[test]
     fn a_file_may_be_followed_by_arguments() {
         let cli = parse("yard submit job.yaml --array 0-9%2 --set env.A=b -- --lr 3").unwrap();
-        let Command::Submit(submit) = cli.command else { panic!("submit") };
-        assert_eq!(submit.submit.file.as_deref(), Some(std::path::Path::new("job.yaml")));
-        assert_eq!(submit.submit.words, ["--lr", "3"]);
-        assert_eq!(submit.submit.set, ["env.A=b"]);
+        let Command::Submit(args) = cli.command else { panic!("submit") };
+        assert_eq!(args.submit.file.as_deref(), Some(std::path::Path::new("job.yaml")));
+        assert_eq!(args.submit.words, ["--lr", "3"]);
+        assert_eq!(args.submit.set, ["env.A=b"]);
     }
 
     #[test]
     fn the_version_is_that_of_the_program() {
-        let printed = |flag: &str| {
-            let words = ["yard", flag].map(OsString::from);
-            Cli::of("9.0.0", "9.0.0 (feature level 12)", words).unwrap_err().to_string()
+        let version_output = |flag: &str| {
+            let arguments = ["yard", flag].map(OsString::from);
+            Cli::of("9.0.0", "9.0.0 (feature level 12)", arguments).unwrap_err().to_string()
         };
-        assert_eq!(printed("-V"), "yard 9.0.0\n");
-        assert_eq!(printed("--version"), "yard 9.0.0 (feature level 12)\n");
+        assert_eq!(version_output("-V"), "yard 9.0.0\n");
+        assert_eq!(version_output("--version"), "yard 9.0.0 (feature level 12)\n");
     }
 
     #[test]
@@ -434,7 +437,7 @@ mod tests {
             "yard submit",
             "yard show",
             "yard wait",
-            // The server has none of these yet.
+            // `--renew` does not exist, because coordinators do not support it.
             "yard node invite --renew n1",
         ] {
             assert!(parse(line).is_err(), "{line}");

@@ -18,73 +18,78 @@ fn page() -> String {
     let mut root = super::command();
     root.build();
     let mut parts = vec![INTRODUCTION.to_string()];
-    let mut index = vec!["| Task | Commands |\n|---|---|\n".to_string()];
+    let mut index_rows = vec!["| Task | Commands |\n|---|---|\n".to_string()];
     let mut sections = Vec::new();
     for (title, names) in GROUPS {
-        let names = || names.split(' ').filter(|name| *name != "help");
-        let links: Vec<String> = names().map(|it| format!("[`{it}`](#yard-{it})")).collect();
-        index.push(format!("| {title} | {} |\n", links.join(", ")));
+        let command_names = || names.split(' ').filter(|name| *name != "help");
+        let links: Vec<String> =
+            command_names().map(|name| format!("[`{name}`](#yard-{name})")).collect();
+        index_rows.push(format!("| {title} | {} |\n", links.join(", ")));
         sections.push(format!("## {title}\n"));
-        for name in names() {
+        for name in command_names() {
             let commands = descendants(root.find_subcommand(name).unwrap(), name);
             sections.extend(commands.iter().map(|(path, command)| section(path, command)));
         }
     }
-    parts.push(index.concat());
+    parts.push(index_rows.concat());
     parts.push("## Global options\n".into());
-    parts.extend(table(root.get_arguments().filter(|it| it.is_global_set())));
+    parts.extend(table(root.get_arguments().filter(|argument| argument.is_global_set())));
     parts.extend(sections);
     parts.join("\n")
 }
 
 fn section(path: &str, command: &Command) -> String {
-    let level = if path.contains(' ') { "####" } else { "###" };
+    let heading_marker = if path.contains(' ') { "####" } else { "###" };
     let usage = command.clone().render_usage().to_string();
     let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
     let mut parts = vec![
-        format!("{level} yard {path}\n"),
+        format!("{heading_marker} yard {path}\n"),
         format!("{}.\n", summary(command)),
         format!("```text\n{}\n```\n", usage.join("\n")),
     ];
-    let is_own = |it: &&Arg| !it.is_global_set() && !it.is_hide_set() && it.get_id() != "help";
-    parts.extend(table(command.get_arguments().filter(is_own)));
+    let is_listed = |argument: &&Arg| {
+        !argument.is_global_set() && !argument.is_hide_set() && argument.get_id() != "help"
+    };
+    parts.extend(table(command.get_arguments().filter(is_listed)));
     parts.extend(examples(path).map(|text| format!("```sh\n{text}\n```\n")));
     parts.join("\n")
 }
 
-/// A table of the arguments, positional ones first, or `None` if there are none.
+/// Renders a table of the arguments, positional ones first. Returns `None` if there are none.
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> Option<String> {
     let mut arguments: Vec<&Arg> = arguments.collect();
-    arguments.sort_by_key(|it| !it.is_positional());
+    arguments.sort_by_key(|argument| !argument.is_positional());
     let rows: String = arguments.into_iter().map(row).collect();
     (!rows.is_empty()).then(|| format!("| Argument | Description |\n|---|---|\n{rows}"))
 }
 
 fn row(argument: &Arg) -> String {
-    let short = argument.get_short().map(|it| format!("-{it}, ")).unwrap_or_default();
-    let mut text = vec![argument.get_help().unwrap().to_string()];
+    let short_flag = argument.get_short().map(|letter| format!("-{letter}, ")).unwrap_or_default();
+    let mut description_parts = vec![argument.get_help().unwrap().to_string()];
     if argument.get_action().takes_values() {
         let values = argument.get_possible_values();
         if !values.is_empty() && !argument.is_hide_possible_values_set() {
-            let names: Vec<&str> = values.iter().map(|it| it.get_name()).collect();
-            text.push(format!("[possible values: {}]", names.join(", ")));
+            let names: Vec<&str> = values.iter().map(|value| value.get_name()).collect();
+            description_parts.push(format!("[possible values: {}]", names.join(", ")));
         }
         if !argument.is_hide_default_value_set() {
             let defaults = argument.get_default_values().iter();
-            text.extend(defaults.map(|it| format!("[default: {}]", it.to_string_lossy())));
+            description_parts.extend(
+                defaults.map(|default| format!("[default: {}]", default.to_string_lossy())),
+            );
         }
     }
-    let cells = [format!("`{short}{argument}`"), text.join(" ")];
+    let cells = [format!("`{short_flag}{argument}`"), description_parts.join(" ")];
     format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))
 }
 
 #[test]
 fn the_command_reference_is_current() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/cli.md");
     let page = page();
     if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(&file, &page).unwrap();
+        std::fs::write(&path, &page).unwrap();
     }
-    let is_current = std::fs::read_to_string(&file).unwrap() == page;
+    let is_current = std::fs::read_to_string(&path).unwrap() == page;
     assert!(is_current, "docs/reference/cli.md is outdated: run this test with UPDATE=1");
 }

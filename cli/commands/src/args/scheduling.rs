@@ -110,7 +110,7 @@ pub enum SchedulerCommand {
     },
 }
 
-/// A duration, or 0 for none.
+/// Parses a duration into milliseconds. Zero is allowed, and `none` and its synonyms also yield 0.
 fn optional_ms(text: &str) -> Result<u64, String> {
     match text {
         "none" | "off" | "never" | "0" | "0s" => Ok(0),
@@ -118,7 +118,8 @@ fn optional_ms(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The same for a setting that none switches off, where 0 could also mean "immediately".
+/// Parses a duration of at least 1s into milliseconds. `none` and its synonyms yield 0, which
+/// disables the setting. A literal 0 is rejected, because the user could mean "immediately".
 fn period_or_none(text: &str) -> Result<u64, String> {
     match text {
         "none" | "off" | "never" => Ok(0),
@@ -126,6 +127,7 @@ fn period_or_none(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Parses a duration of at least 1s.
 fn period(text: &str) -> Result<DurationMs, String> {
     let period: DurationMs = text.parse()?;
     if period.ms() < 1_000 { Err("write a duration of at least 1s".into()) } else { Ok(period) }
@@ -136,6 +138,7 @@ fn weight(text: &str) -> Result<u32, &'static str> {
     number.ok_or("write a whole number from 1 to 10000; for half a share, double the others")
 }
 
+/// Parses a guaranteed number of GPUs or CPUs. `none` yields 0.
 fn guarantee(text: &str) -> Result<u32, &'static str> {
     let number = if text == "none" { Ok(0) } else { text.parse() };
     number.map_err(|_| "write a whole number without a model or unit, or none")

@@ -102,6 +102,6 @@ pub enum OverBudget {
 
 fn percent(text: &str) -> Result<u32, String> {
     let number = text.trim().trim_end_matches('%').trim_end().parse().ok();
-    let valid = number.filter(|percent| (1..=100).contains(percent));
-    valid.ok_or_else(|| "write a whole percentage from 1 to 100, such as 80%".into())
+    let valid_number = number.filter(|percent| (1..=100).contains(percent));
+    valid_number.ok_or_else(|| "write a whole percentage from 1 to 100, such as 80%".into())
 }

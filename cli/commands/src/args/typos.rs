@@ -1,5 +1,5 @@
-//! Typos on the command line: dashes of a word processor, flags of other programs, a command
-//! without its `--`. Each error suggests the corrected command line.
+//! Detects common mistakes on the command line: typographic dashes, flags of other programs, and a
+//! job's command without the preceding `--`. Each error suggests a correction.
 
 use super::{SubmissionArgs, command};
 use crate::failure::Failure;
@@ -48,78 +48,83 @@ const FOREIGN: [(&str, &str); 29] = [
 ];
 /// Foreign flags that count per job or per process, while their equivalents count per node.
 const PER_NODE: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
-/// Words that a command does not have: the command, the word, and what to use instead.
+/// Subcommands and flags that users expect but that do not exist. Each entry has the parent
+/// command, the unknown argument, and the hint to print.
 const GUESSES: [(&str, &str, &str); 3] = [
     ("node", "resume", "yard node undrain NODE"),
     ("cluster", "backup", "yard cluster snapshot save FILE"),
     ("logs", "--failed", "find failed tasks with yard results JOB, then: yard logs 'JOB[INDEX]'"),
 ];
 
-/// What a word in front of `--` is.
+/// The role of a command-line argument before `--`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
+    /// The program's name or a subcommand.
     Command,
     Flag,
-    /// Of the flag before it.
+    /// The value of the preceding flag.
     Value,
     Plain,
 }
 
-/// The words up to `--`, each as what it is read as, and the command that they name.
-fn kinds(root: &Command, words: &[String]) -> (Vec<Kind>, String) {
-    let mut at = root;
+/// Returns the kind of each argument before `--`, and the name of the innermost subcommand.
+fn kinds(root: &Command, arguments: &[String]) -> (Vec<Kind>, String) {
+    let mut current_command = root;
     let mut kinds = vec![Kind::Command];
-    let mut value_next = false;
-    for word in words.iter().skip(1).take_while(|word| *word != "--") {
-        let kind = if value_next {
-            value_next = false;
+    let mut expects_value = false;
+    for argument in arguments.iter().skip(1).take_while(|argument| *argument != "--") {
+        let kind = if expects_value {
+            expects_value = false;
             Kind::Value
-        } else if let Some(flag) = word.strip_prefix('-').filter(|flag| !flag.is_empty()) {
-            let is_meant = |arg: &&Arg| match flag.strip_prefix('-') {
+        } else if let Some(flag) = argument.strip_prefix('-').filter(|flag| !flag.is_empty()) {
+            let matches_flag = |arg: &&Arg| match flag.strip_prefix('-') {
                 Some(long) => arg.get_long() == Some(&with_dashes(long)),
                 None => flag.chars().count() == 1 && arg.get_short() == flag.chars().next(),
             };
-            let found = at.get_arguments().find(is_meant);
-            value_next = found.is_some_and(|arg| arg.get_action().takes_values());
+            let definition = current_command.get_arguments().find(matches_flag);
+            expects_value = definition.is_some_and(|arg| arg.get_action().takes_values());
             Kind::Flag
-        } else if let Some(subcommand) = at.find_subcommand(word) {
-            at = subcommand;
+        } else if let Some(subcommand) = current_command.find_subcommand(argument) {
+            current_command = subcommand;
             Kind::Command
         } else {
             Kind::Plain
         };
         kinds.push(kind);
     }
-    (kinds, at.get_name().to_string())
+    (kinds, current_command.get_name().to_string())
 }
 
+/// Returns the definition of all commands, with the global flags added to every subcommand.
 fn whole() -> Command {
     let mut root = command();
-    // Flags of every command are among those of each command only then.
+    // Clap propagates global flags to the subcommands only in `build`.
     root.build();
     root
 }
 
-/// A line to type.
-fn line(words: &[String]) -> String {
-    let program = words.first().and_then(|word| word.rsplit('/').next()).unwrap_or("yard");
-    let words = words.iter().skip(1).map(|word| quoted(word));
-    std::iter::once(program.into()).chain(words).collect::<Vec<_>>().join(" ")
+/// Joins the arguments into a shell command line, with quotes and without the program's directory.
+fn line(arguments: &[String]) -> String {
+    let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or("yard");
+    let quoted_arguments = arguments.iter().skip(1).map(|argument| quoted(argument));
+    std::iter::once(program.into()).chain(quoted_arguments).collect::<Vec<_>>().join(" ")
 }
 
-/// Rewrites `--time_limit` as `--time-limit`. No flag of `yard` contains `_`.
-pub(super) fn with_flag_dashes(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let mut is_ours = true;
-    let normalize = |word: OsString| {
-        is_ours &= word != "--";
-        match word.to_str().filter(|_| is_ours) {
+/// Rewrites `--time_limit` as `--time-limit` in the arguments before `--`. No flag of `yard`
+/// contains `_`.
+pub(super) fn with_flag_dashes(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut is_before_separator = true;
+    let normalize = |argument: OsString| {
+        is_before_separator &= argument != "--";
+        match argument.to_str().filter(|_| is_before_separator) {
             Some(text) if text.starts_with("--") => with_dashes(text).into(),
-            _ => word,
+            _ => argument,
         }
     };
-    words.into_iter().map(normalize).collect()
+    arguments.into_iter().map(normalize).collect()
 }
 
+/// Replaces `_` by `-` in a flag's name, but not in a value after `=`.
 fn with_dashes(flag: &str) -> String {
     match flag.split_once('=') {
         Some((flag, value)) => format!("{}={value}", flag.replace('_', "-")),
@@ -131,189 +136,224 @@ fn with_dashes(flag: &str) -> String {
 ///
 /// # Errors
 /// If a flag is written with a typographic dash.
-pub fn check_dashes(words: &[String]) -> Result<(), Failure> {
+pub fn check_dashes(arguments: &[String]) -> Result<(), Failure> {
     let is_dash = |c: char| c == '-' || DASHES.contains(&c);
-    if !words.iter().any(|word| word.starts_with(is_dash) && word.contains(DASHES)) {
+    if !arguments.iter().any(|argument| argument.starts_with(is_dash) && argument.contains(DASHES))
+    {
         return Ok(());
     }
-    let (kinds, _) = kinds(&whole(), words);
-    let mut meant = words.to_vec();
-    let mut first = None;
-    for (word, kind) in meant.iter_mut().zip(kinds) {
-        let rest = word.trim_start_matches(is_dash);
-        let is_flag = rest.is_empty() || rest.starts_with(|c: char| c.is_ascii_alphabetic());
-        let dashes = &word[..word.len() - rest.len()];
+    let (kinds, _) = kinds(&whole(), arguments);
+    let mut corrected = arguments.to_vec();
+    let mut first_correction = None;
+    for (argument, kind) in corrected.iter_mut().zip(kinds) {
+        let flag_name = argument.trim_start_matches(is_dash);
+        let is_flag =
+            flag_name.is_empty() || flag_name.starts_with(|c: char| c.is_ascii_alphabetic());
+        let dashes = &argument[..argument.len() - flag_name.len()];
         if matches!(kind, Kind::Command | Kind::Value) || !is_flag || !dashes.contains(DASHES) {
             continue;
         }
-        let right =
-            if rest.chars().count() == 1 { format!("-{rest}") } else { format!("--{rest}") };
-        let typed = std::mem::replace(word, right);
-        first.get_or_insert((typed, word.clone()));
-        // What follows is the command's.
-        if word == "--" {
+        let replacement = if flag_name.chars().count() == 1 {
+            format!("-{flag_name}")
+        } else {
+            format!("--{flag_name}")
+        };
+        let original = std::mem::replace(argument, replacement);
+        first_correction.get_or_insert((original, argument.clone()));
+        // The arguments after `--` belong to the job's command, and stay unchanged.
+        if argument == "--" {
             break;
         }
     }
-    let Some((typed, right)) = first else { return Ok(()) };
-    let message = format!("{typed} begins with a typographic dash; write {right}");
-    Err(Failure::usage(message, line(&meant)))
+    let Some((original, replacement)) = first_correction else { return Ok(()) };
+    let message = format!("{original} begins with a typographic dash; write {replacement}");
+    Err(Failure::usage(message, line(&corrected)))
 }
 
-/// A correction for rejected arguments, if there is a better one than the most similar flag.
-/// `is_file` says whether there is such a file.
+/// Returns an error that suggests a correction for the arguments that clap rejected, or `None` if
+/// there is no better suggestion than clap's own. `is_file` returns whether a file exists.
 pub fn advice(
-    words: &[String],
+    arguments: &[String],
     error: &clap::Error,
     is_file: impl Fn(&str) -> bool,
 ) -> Option<Failure> {
-    if let Some(failure) = output_format(words, error).or_else(|| guess(words, error)) {
+    if let Some(failure) = output_format(arguments, error).or_else(|| guess(arguments, error)) {
         return Some(failure);
     }
-    let (ErrorKind::UnknownArgument, Some(ContextValue::String(unknown))) =
+    let (ErrorKind::UnknownArgument, Some(ContextValue::String(unknown_argument))) =
         (error.kind(), error.get(ContextKind::InvalidArg))
     else {
         return None;
     };
-    let (kinds, subcommand) = kinds(&whole(), words);
-    let submits = matches!(subcommand.as_str(), "run" | "submit");
-    let plain = |(at, kind): (usize, &Kind)| (*kind == Kind::Plain).then_some(at);
-    let mut plain = kinds.iter().enumerate().filter_map(plain);
-    let first = plain.next();
-    let is_refused = |word: &String| match word.strip_prefix("--") {
-        Some(_) => with_dashes(word).split('=').next() == Some(unknown),
-        // Of several short flags in one word, one is refused.
-        None => word == unknown || unknown.len() == 2 && word.starts_with(unknown),
+    let (kinds, subcommand) = kinds(&whole(), arguments);
+    let is_submission = matches!(subcommand.as_str(), "run" | "submit");
+    let positional_index = |(index, kind): (usize, &Kind)| (*kind == Kind::Plain).then_some(index);
+    let mut positional_indices = kinds.iter().enumerate().filter_map(positional_index);
+    let first_positional_index = positional_indices.next();
+    let is_rejected = |argument: &String| match argument.strip_prefix("--") {
+        Some(_) => with_dashes(argument).split('=').next() == Some(unknown_argument),
+        // For combined short flags such as `-la`, clap reports only the unknown one, `-l`.
+        None => {
+            argument == unknown_argument
+                || unknown_argument.len() == 2 && argument.starts_with(unknown_argument)
+        }
     };
-    let refused = words.iter().position(is_refused);
-    let is_whole = kinds.len() == words.len();
-    // The flags behind a program are its own, whatever they are called.
-    let of_program = is_whole
-        && first < refused
-        && first.is_some_and(|first| is_program(&words[first]) && !is_file(&words[first]));
-    if submits
-        && !of_program
-        && let Some(failure) = foreign(words, &kinds, unknown)
+    let rejected_index = arguments.iter().position(is_rejected);
+    // `kinds` covers only the arguments before `--`.
+    let has_separator = kinds.len() != arguments.len();
+    // A flag after a program's name belongs to that program, even if Slurm has the same flag.
+    let belongs_to_program = !has_separator
+        && first_positional_index < rejected_index
+        && first_positional_index
+            .is_some_and(|index| is_program(&arguments[index]) && !is_file(&arguments[index]));
+    if is_submission
+        && !belongs_to_program
+        && let Some(failure) = foreign(arguments, &kinds, unknown_argument)
     {
         return Some(failure);
     }
-    // An unknown flag before any program or file is no part of a command.
-    if submits && refused.is_some_and(|refused| first.is_none_or(|first| refused < first)) {
-        return as_field(unknown);
+    // An unknown flag before any program or file cannot belong to the job's command.
+    let precedes_positionals =
+        |index: usize| first_positional_index.is_none_or(|positional| index < positional);
+    if is_submission && rejected_index.is_some_and(precedes_positionals) {
+        return as_field(unknown_argument);
     }
-    let is_like_ours = error.get(ContextKind::SuggestedArg).is_some();
-    if !is_whole || !submits && subcommand != "exec" {
+    let has_clap_suggestion = error.get(ContextKind::SuggestedArg).is_some();
+    if has_separator || !is_submission && subcommand != "exec" {
         return None;
     }
-    let first = first?;
-    let refused = refused?;
-    let of_file = submits && is_file(&words[first]);
-    let (begins, message) = match () {
-        () if of_file => (refused, "put arguments for the command after --"),
-        () if submits => (first, "put the command after --"),
-        () => (plain.next().unwrap_or(refused).min(refused), "put the command after --"),
+    let first_positional_index = first_positional_index?;
+    let rejected_index = rejected_index?;
+    let has_job_file = is_submission && is_file(&arguments[first_positional_index]);
+    let (separator_index, message) = if has_job_file {
+        (rejected_index, "put arguments for the command after --")
+    } else if is_submission {
+        (first_positional_index, "put the command after --")
+    } else {
+        // The first positional argument of `yard exec` is the job, and the second is the program.
+        let program_index = positional_indices.next().unwrap_or(rejected_index);
+        (program_index.min(rejected_index), "put the command after --")
     };
-    if begins == refused && is_like_ours {
+    if separator_index == rejected_index && has_clap_suggestion {
         return None;
     }
-    let mut meant = words.to_vec();
-    meant.insert(begins, "--".into());
-    Some(Failure::usage(format!("unexpected argument {unknown}: {message}"), line(&meant)))
+    let mut corrected = arguments.to_vec();
+    corrected.insert(separator_index, "--".into());
+    Some(Failure::usage(
+        format!("unexpected argument {unknown_argument}: {message}"),
+        line(&corrected),
+    ))
 }
 
-/// The advice for a word in [`GUESSES`].
-fn guess(words: &[String], error: &clap::Error) -> Option<Failure> {
-    let unknown = error.get(ContextKind::InvalidSubcommand);
-    let unknown = unknown.or_else(|| error.get(ContextKind::InvalidArg))?.to_string();
-    let (parent, _, hint) = GUESSES.iter().find(|(_, word, _)| *word == unknown)?;
-    let message = format!("yard {parent} has no {unknown}");
-    (kinds(&whole(), words).1 == *parent).then(|| Failure::usage(message, *hint))
+/// Returns the correction for an unknown argument that is listed in [`GUESSES`].
+fn guess(arguments: &[String], error: &clap::Error) -> Option<Failure> {
+    let unknown_subcommand = error.get(ContextKind::InvalidSubcommand);
+    let unknown_argument =
+        unknown_subcommand.or_else(|| error.get(ContextKind::InvalidArg))?.to_string();
+    let (parent, _, hint) = GUESSES.iter().find(|(_, mistake, _)| *mistake == unknown_argument)?;
+    let message = format!("yard {parent} has no {unknown_argument}");
+    let (_, subcommand) = kinds(&whole(), arguments);
+    (subcommand == *parent).then(|| Failure::usage(message, *hint))
 }
 
-/// `--output model` was meant to declare an output, but the flag selects a format.
-fn output_format(words: &[String], error: &clap::Error) -> Option<Failure> {
+/// Suggests `--outputs` for `--output model`: the user wanted to declare an output, but `--output`
+/// selects a format.
+fn output_format(arguments: &[String], error: &clap::Error) -> Option<Failure> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let value = error.get(ContextKind::InvalidValue)?.to_string();
-    let submits = || matches!(kinds(&whole(), words).1.as_str(), "run" | "submit");
+    let is_submission = || {
+        let (_, subcommand) = kinds(&whole(), arguments);
+        matches!(subcommand.as_str(), "run" | "submit")
+    };
     let message = format!("--output selects a format, such as json or yaml, not {value}");
     let hint = format!("write --outputs {}, or put the program's flags after --", quoted(&value));
-    (flag.starts_with("--output ") && submits()).then(|| Failure::usage(message, hint))
+    (flag.starts_with("--output ") && is_submission()).then(|| Failure::usage(message, hint))
 }
 
-/// The advice for an unknown flag that is named after a field of the job file.
+/// Suggests `--set` for an unknown flag that is named after a field of the job file.
 fn as_field(flag: &str) -> Option<Failure> {
     let field = flag.strip_prefix("--")?.replace('-', "_");
+    // Validation reports whether the field exists; the value does not matter.
     let mut draft = Draft::empty();
     draft.set(&field, "x", flag);
     let problems = draft.validate(&Features::all()).err().unwrap_or_default();
-    let is_field = problems.list().iter().all(|it| it.code != ErrorCode::UnknownField);
+    let is_field = problems.list().iter().all(|problem| problem.code != ErrorCode::UnknownField);
     let message = format!("there is no flag {flag}, but the job file has the field {field}");
     is_field.then(|| Failure::usage(message, format!("write --set {field}=VALUE")))
 }
 
-/// The line with flags of other programs by their names here.
-fn foreign(words: &[String], kinds: &[Kind], unknown: &str) -> Option<Failure> {
-    let find = |flag: &str| FOREIGN.iter().find(|(known, _)| *known == flag);
-    let (typed, ours) = find(unknown)?;
-    let mut meant = Vec::new();
-    let mut is_value = false;
-    for (at, word) in words.iter().enumerate() {
-        let (flag, value) = word.split_once('=').map_or((&**word, None), |(f, v)| (f, Some(v)));
-        // `-N2` is `-N 2`.
-        let short = word.get(..2).filter(|_| !word.starts_with("--") && find(flag).is_none());
-        let (flag, value) = match short.filter(|_| value.is_none() && word.len() > 2) {
-            Some(short) => (short, Some(&word[2..])),
+/// If `unknown_flag` belongs to another program, such as Slurm, suggests the command line with all
+/// such flags replaced by their `yard` equivalents.
+fn foreign(arguments: &[String], kinds: &[Kind], unknown_flag: &str) -> Option<Failure> {
+    let find_foreign = |flag: &str| FOREIGN.iter().find(|(foreign_flag, _)| *foreign_flag == flag);
+    let (foreign_flag, yard_flag) = find_foreign(unknown_flag)?;
+    let mut corrected = Vec::new();
+    let mut expects_value = false;
+    for (index, argument) in arguments.iter().enumerate() {
+        let (flag, value) = match argument.split_once('=') {
+            Some((flag, value)) => (flag, Some(value)),
+            None => (argument.as_str(), None),
+        };
+        // Split a short flag from an attached value: `-N2` means `-N 2`.
+        let short_flag = argument
+            .get(..2)
+            .filter(|_| !argument.starts_with("--") && find_foreign(flag).is_none());
+        let (flag, value) = match short_flag.filter(|_| value.is_none() && argument.len() > 2) {
+            Some(short_flag) => (short_flag, Some(&argument[2..])),
             None => (flag, value),
         };
-        match find(flag).filter(|_| kinds.get(at) == Some(&Kind::Flag)) {
-            Some((_, ours)) => {
-                meant.push((*ours).to_string());
-                meant.extend(value.map(as_ours));
-                is_value = value.is_none();
+        match find_foreign(flag).filter(|_| kinds.get(index) == Some(&Kind::Flag)) {
+            Some((_, replacement)) => {
+                corrected.push((*replacement).to_string());
+                corrected.extend(value.map(as_ours));
+                expects_value = value.is_none();
             }
             None => {
-                meant.push(if is_value { as_ours(word) } else { word.clone() });
-                is_value = false;
+                corrected.push(if expects_value { as_ours(argument) } else { argument.clone() });
+                expects_value = false;
             }
         }
     }
-    let each = if PER_NODE.contains(typed) { ", per node" } else { "" };
-    Some(Failure::usage(format!("{typed} is {ours} here{each}"), line(&meant)))
+    let per_node_note = if PER_NODE.contains(foreign_flag) { ", per node" } else { "" };
+    let message = format!("{foreign_flag} is {yard_flag} here{per_node_note}");
+    Some(Failure::usage(message, line(&corrected)))
 }
 
-/// A value as ours are written: `gpu:2` of GPUs is `2`, `afterok:812` is `812`.
+/// Removes Slurm's prefixes from a flag's value: `gpu:2` becomes `2`, and `afterok:812` becomes
+/// `812`.
 fn as_ours(value: &str) -> String {
-    let rest = ["gpu:", "afterok:"].iter().find_map(|prefix| value.strip_prefix(prefix));
-    rest.unwrap_or(value).to_string()
+    let stripped = ["gpu:", "afterok:"].iter().find_map(|prefix| value.strip_prefix(prefix));
+    stripped.unwrap_or(value).to_string()
 }
 
-/// Whether a word that names no file was meant as a program, or as a whole command.
-fn is_program(word: &str) -> bool {
-    // `python3.12` has none.
+/// Returns whether an argument looks like a program's name or a whole shell command, rather than
+/// like the path of a job file.
+fn is_program(argument: &str) -> bool {
+    // A version suffix, as in `python3.12`, does not count as an extension.
     let has_extension = || {
-        let extension = word.rsplit_once('.').map(|(_, extension)| extension);
+        let extension = argument.rsplit_once('.').map(|(_, extension)| extension);
         extension.is_some_and(|extension| extension.starts_with(|c: char| !c.is_ascii_digit()))
     };
-    word.contains(char::is_whitespace) || !word.contains('/') && !has_extension()
+    argument.contains(char::is_whitespace) || !argument.contains('/') && !has_extension()
 }
 
-/// The hint for a missing job file, which may have been meant as a command or a value.
-pub(crate) fn missing_file(source: &SubmissionArgs, failure: &Failure) -> String {
-    let file = source.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
-    // Or it is the file of parameters.
+/// Returns the hint for a job file that does not exist. The user may have meant the argument as a
+/// command, or as the value of a flag.
+pub(crate) fn missing_file(args: &SubmissionArgs, failure: &Failure) -> String {
+    let file = args.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
+    // The failure concerns another file, such as the parameter file of `--each`.
     if file.is_empty() || !failure.message.contains(&file) {
         return failure.hint.clone();
     }
-    match source.words.is_empty() {
-        false if file.contains('=') => format!("a variable needs its own flag: --env {file}"),
-        false => format!("put values that contain spaces in quotes; {file} was read as a job file"),
-        true if is_program(&file) => {
-            format!(
-                "to run a command: yard run -- {}; for a job file, check the path",
-                quoted(&file)
-            )
-        }
-        true => "check the path".into(),
+    let has_command = !args.words.is_empty();
+    if has_command && file.contains('=') {
+        format!("a variable needs its own flag: --env {file}")
+    } else if has_command {
+        format!("put values that contain spaces in quotes; {file} was read as a job file")
+    } else if is_program(&file) {
+        format!("to run a command: yard run -- {}; for a job file, check the path", quoted(&file))
+    } else {
+        "check the path".into()
     }
 }
 
@@ -322,24 +362,26 @@ mod tests {
     use super::*;
     use crate::args::Cli;
 
-    /// What is said of a line where only `job.yaml` and `train.py` are files.
+    /// Returns the hint for a command line: `fine` if it is valid, and `usage` if only clap's own
+    /// error applies. Only `job.yaml` and `train.py` exist as files.
     fn advice_for(line: &str) -> String {
-        let words: Vec<String> = line.split(' ').map(String::from).collect();
-        if let Err(failure) = check_dashes(&words) {
+        let arguments: Vec<String> = line.split(' ').map(String::from).collect();
+        if let Err(failure) = check_dashes(&arguments) {
             return failure.hint;
         }
-        match Cli::of("1", "1", words.iter().map(OsString::from)) {
+        match Cli::of("1", "1", arguments.iter().map(OsString::from)) {
             Ok(_) => "fine".into(),
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");
-                advice(&words, &error, is_file).map_or("usage".into(), |failure| failure.hint)
+                advice(&arguments, &error, is_file).map_or("usage".into(), |failure| failure.hint)
             }
         }
     }
 
     #[test]
     fn a_typo_gets_the_corrected_command_line() {
-        for (typed, meant) in [
+        let (_, _, failed_logs_hint) = GUESSES[2];
+        for (command_line, expected_hint) in [
             ("yard run python3 train.py", "yard run -- python3 train.py"),
             ("yard run --gpus 1 python3 a.py --lr 3", "yard run --gpus 1 -- python3 a.py --lr 3"),
             ("yard run python3 -c print(1)", "yard run -- python3 -c 'print(1)'"),
@@ -369,7 +411,7 @@ mod tests {
             ("yard run --output m -- x", "write --outputs m, or put the program's flags after --"),
             ("yard node resume n1", "yard node undrain NODE"),
             ("yard cluster backup", "yard cluster snapshot save FILE"),
-            ("yard logs 8 --failed", GUESSES[2].2),
+            ("yard logs 8 --failed", failed_logs_hint),
             ("yard pool resume", "usage"),
             ("yard run --frobnicate A x", "usage"),
             // The parser itself suggests similar flags.
@@ -377,7 +419,7 @@ mod tests {
             ("yard ls --al-users", "usage"),
             ("yard cancel 8 --reason –later", "fine"),
         ] {
-            assert_eq!(advice_for(typed), meant, "{typed}");
+            assert_eq!(advice_for(command_line), expected_hint, "{command_line}");
         }
     }
 
@@ -385,9 +427,9 @@ mod tests {
     fn the_hint_for_a_missing_file_depends_on_its_name() {
         let hint = |file: &str, words: &[&str]| {
             let words = words.iter().map(|word| (*word).to_string()).collect();
-            let source =
+            let args =
                 SubmissionArgs { file: Some(file.into()), words, ..SubmissionArgs::default() };
-            missing_file(&source, &Failure::usage(format!("cannot open {file}"), ""))
+            missing_file(&args, &Failure::usage(format!("cannot open {file}"), ""))
         };
         assert!(hint("hostname", &[]).contains("yard run -- hostname;"));
         assert!(hint("python3 a.py", &[]).contains("yard run -- 'python3 a.py';"));

@@ -1,4 +1,4 @@
-//! Commands about users, their roles and their credentials.
+//! Arguments of `yard user`, which manages users, their roles and their credentials.
 
 use super::LimitArgs;
 use clap::builder::NonEmptyStringValueParser;
@@ -92,7 +92,7 @@ pub struct SsoArgs {
     pub off: bool,
 }
 
-/// Rejects the empty name, which would mean all workspaces to the API.
+/// Parses a workspace name. Rejects the empty name, which the API would read as "all workspaces".
 fn workspace_name(text: &str) -> Result<String, &'static str> {
     match text {
         "" => Err("name a workspace, or omit --workspace for a role in all workspaces"),
