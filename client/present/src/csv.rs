@@ -6,17 +6,19 @@ use crate::text::NONE;
 const FORMULA_STARTS: [char; 8] =
     ['=', '+', '-', '@', '\u{ff1d}', '\u{ff0b}', '\u{ff0d}', '\u{ff20}'];
 
-/// A line of RFC 4180.
+/// Formats one RFC 4180 record, with a trailing newline.
 pub(crate) fn csv_line(cells: &[String]) -> String {
     cells.iter().map(|text| cell(text)).collect::<Vec<String>>().join(",") + "\n"
 }
 
+/// Escapes one cell. A leading apostrophe makes a spreadsheet treat a formula as text.
 fn cell(text: &str) -> String {
     let is_unsafe = is_formula(text) || text.starts_with(['\t', '\r', '\n']);
     let prefix = if is_unsafe { "'" } else { "" };
-    // Import dialogs also split at semicolons and tabs, unless those are quoted.
-    let hides_formula = text.split([';', '\t']).skip(1).any(is_formula);
-    if hides_formula || text.contains([',', '"', '\n', '\r']) {
+    // Import dialogs also split cells at semicolons and tabs, unless the cell is quoted. A formula
+    // after such a separator would then start a cell.
+    let has_embedded_formula = text.split([';', '\t']).skip(1).any(is_formula);
+    if has_embedded_formula || text.contains([',', '"', '\n', '\r']) {
         format!("\"{prefix}{}\"", text.replace('"', "\"\""))
     } else {
         format!("{prefix}{text}")

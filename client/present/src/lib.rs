@@ -5,7 +5,8 @@
 //!
 //! - [`json`] has the types of the stable JSON, with their schemas.
 //! - [`view`] has a module for each kind of object, which builds its rows and its text.
-//! - [`output`] renders its rows as a table, JSON, YAML or CSV; `csv` keeps formulas out.
+//! - [`output`] renders those rows as a table, JSON, YAML or CSV. The private module `csv` escapes
+//!   cells that a spreadsheet would evaluate as formulas.
 //! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
 #![forbid(unsafe_code)]

@@ -1,4 +1,4 @@
-//! How results are written: tables for people, and forms for machines that carry a version.
+//! Renders results: as tables for people, or as JSON, YAML and CSV for programs.
 
 use crate::csv::csv_line;
 use crate::json;
@@ -7,33 +7,33 @@ use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Version of what machines read. Fields are only ever added.
+/// The `api_version` of JSON and YAML output. Within a version, fields are only ever added.
 pub const API_VERSION: &str = "yard/v1";
 
-/// A form of results.
+/// An output format, as selected with `-o`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// Columns for people
+    /// A table for people.
     #[default]
     Table,
-    /// More columns
+    /// A table that includes the wide-only columns.
     Wide,
-    /// One JSON document
+    /// One JSON document.
     Json,
-    /// One JSON object per line
+    /// One JSON object per line.
     Jsonl,
-    /// YAML
+    /// One YAML document.
     Yaml,
-    /// Comma-separated, with a header
+    /// Comma-separated values, with a header.
     Csv,
-    /// Names or ids alone, one per line
+    /// Only names or ids, one per line.
     Name,
 }
 
-/// How a cell looks on a terminal.
+/// The color of a cell on a terminal, named after its meaning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Tone {
-    /// No colour.
+    /// No color.
     #[default]
     Plain,
     /// Succeeded or healthy.
@@ -47,6 +47,7 @@ pub enum Tone {
 }
 
 impl Tone {
+    /// The ANSI escape sequence that starts the color; empty for [`Tone::Plain`].
     fn code(self) -> &'static str {
         match self {
             Tone::Plain => "",
@@ -67,69 +68,69 @@ pub struct Column {
     cause: bool,
 }
 
-/// A column that is always shown.
+/// Creates a left-aligned column that every table shows.
 pub fn column(title: impl Into<Cow<'static, str>>) -> Column {
     Column { title: title.into(), wide: false, right: false, cause: false }
 }
 
 impl Column {
-    /// Shown with `-o wide` only.
+    /// Hides the column in tables, except with `-o wide`.
     pub fn wide(self) -> Column {
         Column { wide: true, ..self }
     }
 
-    /// Numbers, which end at one place.
+    /// Aligns the column to the right, for numbers.
     pub fn right(self) -> Column {
         Column { right: true, ..self }
     }
 
-    /// Exit causes: tables show signals by name, while CSV keeps their numbers.
+    /// Marks the cells as exit causes: tables show signals by name, while CSV keeps their numbers.
     pub fn cause(self) -> Column {
         Column { cause: true, ..self }
     }
 
-    /// Its heading.
+    /// The column's heading.
     pub fn title(&self) -> &str {
         &self.title
     }
 
-    /// Whether only wide tables show it.
+    /// Whether the column is hidden in tables, except with `-o wide`.
     pub fn is_wide(&self) -> bool {
         self.wide
     }
 
-    /// Whether its cells are aligned to the right.
+    /// Whether the column is aligned to the right.
     pub fn is_right(&self) -> bool {
         self.right
     }
 
-    /// A cell as people read it.
+    /// Formats a cell of this column for a table: on one line, and without control characters.
     pub fn display(&self, cell: &str) -> String {
         if self.cause { one_line(&crate::text::with_signal_name(cell)) } else { one_line(cell) }
     }
 }
 
-/// One row.
+/// One object of a listing, with its data for every output format.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Row {
-    /// A text for each column.
+    /// The text of each column.
     pub cells: Vec<String>,
-    /// What machines read of it: an object.
+    /// The JSON object, for the JSON and YAML formats.
     pub value: Value,
-    /// What names it.
+    /// The name or id that `-o name` prints.
     pub name: String,
-    /// Looks of single cells, by column.
+    /// The colored cells, as pairs of a column index and a tone.
     pub tones: Vec<(usize, Tone)>,
 }
 
-/// A list of things of one kind.
+/// A list of objects of one kind.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Listing {
-    /// What one of them is: `Job`.
+    /// The kind of one object, such as `Job`.
     pub kind: &'static str,
-    /// Its columns.
+    /// The columns of the table and of the CSV.
     pub columns: Vec<Column>,
-    /// Its rows.
+    /// A row for each object.
     pub rows: Vec<Row>,
 }
 
@@ -140,11 +141,10 @@ impl Listing {
         json::to_value(json::List::new(self.kind, items))
     }
 
-    /// The whole, in one form. Tables carry colours: whoever writes them strips those if need be.
+    /// Renders the listing. Tables contain ANSI colors, which the caller strips if necessary.
     pub fn render(&self, format: Format) -> String {
         match format {
-            Format::Table => self.table(false),
-            Format::Wide => self.table(true),
+            Format::Table | Format::Wide => self.table(format == Format::Wide),
             Format::Json => pretty(&self.to_json()),
             Format::Yaml => yaml(&self.to_json()),
             Format::Jsonl => {
@@ -155,56 +155,64 @@ impl Listing {
         }
     }
 
-    fn table(&self, wide: bool) -> String {
-        let shown: Vec<usize> =
-            (0..self.columns.len()).filter(|at| wide || !self.columns[*at].wide).collect();
-        let width = |at: &usize| {
-            let cells = self.rows.iter().filter_map(|row| row.cells.get(*at));
-            let widest = cells
-                .map(|cell| self.columns[*at].display(cell).chars().count())
-                .max()
-                .unwrap_or(0);
-            widest.max(one_line(&self.columns[*at].title).chars().count())
-        };
-        let widths: Vec<usize> = shown.iter().map(width).collect();
+    fn table(&self, is_wide: bool) -> String {
+        let visible_indices: Vec<usize> =
+            (0..self.columns.len()).filter(|index| is_wide || !self.columns[*index].wide).collect();
+        let widths: Vec<usize> =
+            visible_indices.iter().map(|index| self.column_width(*index)).collect();
         let mut out = String::new();
-        let titles = |at: usize| (one_line(&self.columns[at].title), Tone::Dim);
-        self.line(&mut out, &shown, &widths, titles);
+        let header_cell = |index: usize| (one_line(&self.columns[index].title), Tone::Dim);
+        self.line(&mut out, &visible_indices, &widths, header_cell);
         for row in &self.rows {
-            let cell = |at: usize| {
-                let tone = row.tones.iter().find(|(column, _)| *column == at);
-                let text =
-                    row.cells.get(at).map_or(String::new(), |text| self.columns[at].display(text));
-                (text, tone.map_or(Tone::Plain, |(_, tone)| *tone))
+            let row_cell = |index: usize| {
+                let tone_entry = row.tones.iter().find(|(column_index, _)| *column_index == index);
+                let text = row
+                    .cells
+                    .get(index)
+                    .map_or(String::new(), |text| self.columns[index].display(text));
+                (text, tone_entry.map_or(Tone::Plain, |(_, tone)| *tone))
             };
-            self.line(&mut out, &shown, &widths, cell);
+            self.line(&mut out, &visible_indices, &widths, row_cell);
         }
         out
     }
 
+    /// The length of a column's title or of its longest cell, in characters.
+    fn column_width(&self, column_index: usize) -> usize {
+        let column = &self.columns[column_index];
+        let cells = self.rows.iter().filter_map(|row| row.cells.get(column_index));
+        let cell_width_max =
+            cells.map(|cell| column.display(cell).chars().count()).max().unwrap_or(0);
+        cell_width_max.max(one_line(&column.title).chars().count())
+    }
+
+    /// Appends one line of a table. `cell_at` returns the text and the tone for a column index.
     fn line(
         &self,
         out: &mut String,
-        shown: &[usize],
+        visible_indices: &[usize],
         widths: &[usize],
-        cell: impl Fn(usize) -> (String, Tone),
+        cell_at: impl Fn(usize) -> (String, Tone),
     ) {
-        for (place, (at, width)) in shown.iter().zip(widths).enumerate() {
-            let (text, tone) = cell(*at);
-            let last = place + 1 == shown.len();
+        for (position, (column_index, width)) in visible_indices.iter().zip(widths).enumerate() {
+            let (text, tone) = cell_at(*column_index);
+            let is_last = position + 1 == visible_indices.len();
             let padding = " ".repeat(width.saturating_sub(text.chars().count()));
-            let (before, after) = match self.columns[*at].right {
-                true => (padding.as_str(), ""),
-                false if last => ("", ""),
-                false => ("", padding.as_str()),
+            let (left_padding, right_padding) = if self.columns[*column_index].right {
+                (padding.as_str(), "")
+            } else if is_last {
+                ("", "")
+            } else {
+                ("", padding.as_str())
             };
-            let (start, end) = match tone.code() {
+            let (color_start, color_reset) = match tone.code() {
                 "" => ("", ""),
-                code => (code, "\x1b[0m"),
+                sequence => (sequence, "\x1b[0m"),
             };
-            let gap = if last { "" } else { "  " };
+            let gap = if is_last { "" } else { "  " };
             // Writing to a String never fails.
-            let _ = write!(out, "{before}{start}{text}{end}{after}{gap}");
+            let _ =
+                write!(out, "{left_padding}{color_start}{text}{color_reset}{right_padding}{gap}");
         }
         out.push('\n');
     }
@@ -212,7 +220,8 @@ impl Listing {
     fn csv(&self) -> String {
         let mut titles: Vec<String> = Vec::new();
         for column in &self.columns {
-            // Users name parameters and metrics, and readers keep only one column of each name.
+            // A user's parameter or metric may have the same name as another column. CSV parsers
+            // keep only one column of each name, so duplicates get a suffix.
             let mut title = column.title.to_lowercase();
             while titles.contains(&title) {
                 title.push('_');
@@ -227,7 +236,7 @@ impl Listing {
     }
 }
 
-/// A text as a cell shows it.
+/// Makes text safe for a table cell: one line, without control characters.
 fn one_line(text: &str) -> String {
     harmless(text).replace(['\n', '\t'], " ")
 }
@@ -237,9 +246,9 @@ fn one_line(text: &str) -> String {
 pub struct Item {
     /// The `kind` of its JSON, such as `Job`.
     pub kind: &'static str,
-    /// Its name and JSON value.
+    /// The object's name and JSON value.
     pub row: Row,
-    /// What the table formats print.
+    /// The text that the table formats print.
     pub text: String,
 }
 
@@ -249,12 +258,12 @@ impl Item {
         marked(self.kind, &self.row.value)
     }
 
-    /// An object with this name and JSON value.
+    /// Creates an item with this name, JSON value and text.
     pub fn new(kind: &'static str, name: String, value: Value, text: String) -> Item {
         Item { kind, row: Row { value, name, ..Row::default() }, text }
     }
 
-    /// The object in one format.
+    /// Renders the object.
     pub fn render(&self, format: Format) -> String {
         render_one(self.kind, &self.row, &self.text, format)
     }
@@ -272,27 +281,27 @@ pub fn render_one(kind: &'static str, row: &Row, text: &str, format: Format) -> 
             let empty = Map::new();
             let fields = row.value.as_object().unwrap_or(&empty);
             let keys: Vec<String> = fields.keys().cloned().collect();
-            let flat = |value: &Value| match value {
+            let to_cell = |value: &Value| match value {
                 Value::String(text) => text.clone(),
                 Value::Null => String::new(),
                 other => other.to_string(),
             };
-            csv_line(&keys) + &csv_line(&fields.values().map(flat).collect::<Vec<String>>())
+            csv_line(&keys) + &csv_line(&fields.values().map(to_cell).collect::<Vec<String>>())
         }
     }
 }
 
-/// An object with version and kind.
+/// Adds `api_version` and `kind` to a JSON object. Other values are returned unchanged.
 fn marked(kind: &str, value: &Value) -> Value {
     if value.is_object() { json::to_value(json::Object::new(kind, value)) } else { value.clone() }
 }
 
 fn pretty(value: &Value) -> String {
-    // A Value always has a text.
     format!("{value:#}\n")
 }
 
-/// YAML of a value. Scalars are written as in JSON, which YAML reads in one way only.
+/// Renders a value as YAML. Scalars are written as in JSON, so a YAML parser cannot mistake their
+/// type, such as the string `"no"` for a boolean.
 pub fn yaml(value: &Value) -> String {
     let mut out = String::new();
     yaml_into(&mut out, value, 0);
@@ -320,13 +329,15 @@ fn yaml_into(out: &mut String, value: &Value, indent: usize) {
     }
 }
 
+/// Writes the value of a key: indented below the key if it has elements, and otherwise on the key's
+/// line.
 fn yaml_below(out: &mut String, value: &Value, indent: usize) {
-    let nested = match value {
+    let has_elements = match value {
         Value::Object(fields) => !fields.is_empty(),
         Value::Array(items) => !items.is_empty(),
         _ => false,
     };
-    if nested {
+    if has_elements {
         out.push('\n');
         yaml_into(out, value, indent);
     } else {
@@ -334,12 +345,15 @@ fn yaml_below(out: &mut String, value: &Value, indent: usize) {
     }
 }
 
-/// Removes the colours of a table.
+/// Removes the ANSI colors from a table.
 #[cfg(test)]
 pub(crate) fn plain(text: &str) -> String {
     let mut parts = text.split("\x1b[");
-    let first = parts.next().unwrap_or_default().to_string();
-    parts.fold(first, |plain, part| plain + part.split_once('m').map_or(part, |(_, rest)| rest))
+    let mut stripped = parts.next().unwrap_or_default().to_string();
+    for part in parts {
+        stripped += part.split_once('m').map_or(part, |(_color_code, rest)| rest);
+    }
+    stripped
 }
 
 #[cfg(test)]
@@ -385,8 +399,8 @@ mod tests {
             " ID  NAME      STATE\n  8  a         Running\n812  llama-ft  Failed\n"
         );
         assert!(listing().render(Format::Table).contains("\x1b[31mFailed\x1b[0m"));
-        let wide = plain(&listing().render(Format::Wide));
-        assert!(wide.starts_with(" ID  NAME      STATE    NOTE\n"), "{wide}");
+        let wide_table = plain(&listing().render(Format::Wide));
+        assert!(wide_table.starts_with(" ID  NAME      STATE    NOTE\n"), "{wide_table}");
     }
 
     #[test]
@@ -399,16 +413,19 @@ mod tests {
 
     #[test]
     fn machines_get_a_version_and_all_fields() {
-        let read: Value = serde_json::from_str(&listing().render(Format::Json)).unwrap();
-        assert_eq!(read["api_version"], "yard/v1");
-        assert_eq!(read["kind"], "JobList");
-        assert_eq!(read["items"][1]["id"], 812);
-        let lines = listing().render(Format::Jsonl);
-        for line in lines.lines() {
-            let read: Value = serde_json::from_str(line).unwrap();
-            assert_eq!((&read["api_version"], &read["kind"]), (&"yard/v1".into(), &"Job".into()));
+        let document: Value = serde_json::from_str(&listing().render(Format::Json)).unwrap();
+        assert_eq!(document["api_version"], "yard/v1");
+        assert_eq!(document["kind"], "JobList");
+        assert_eq!(document["items"][1]["id"], 812);
+        let jsonl = listing().render(Format::Jsonl);
+        for line in jsonl.lines() {
+            let object: Value = serde_json::from_str(line).unwrap();
+            assert_eq!(
+                (&object["api_version"], &object["kind"]),
+                (&"yard/v1".into(), &"Job".into())
+            );
         }
-        assert_eq!(lines.lines().count(), 2);
+        assert_eq!(jsonl.lines().count(), 2);
         assert_eq!(listing().render(Format::Name), "8\n812\n");
         assert_eq!(
             listing().render(Format::Csv),
@@ -423,7 +440,10 @@ mod tests {
             yaml(&value),
             "a: \"no\"\nb:\n  - 1\n  - c: null\n    d: []\n  - - 2\n    - 3\ne: {}\n"
         );
-        let one = render_one("Job", &listing().rows[0], "", Format::Yaml);
-        assert!(one.starts_with("api_version: \"yard/v1\"\nid: 8\nkind: \"Job\"\n"), "{one}");
+        let job_yaml = render_one("Job", &listing().rows[0], "", Format::Yaml);
+        assert!(
+            job_yaml.starts_with("api_version: \"yard/v1\"\nid: 8\nkind: \"Job\"\n"),
+            "{job_yaml}"
+        );
     }
 }

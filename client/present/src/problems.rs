@@ -1,14 +1,14 @@
-//! Problems of a job file, each with its line, a caret, and the fix.
+//! Formats the validation problems of a job file, each with its source line, a caret and the fix.
 
 use std::fmt::Write;
 use yard_common::spec::tree::Origin;
 use yard_common::spec::{Problems, problem};
 use yard_proto::v1;
 
-/// Characters of a source line that are shown.
+/// A source line is truncated to this many characters.
 const LINE_CHARS_MAX: usize = 120;
 
-/// One problem, wherever it was found.
+/// One problem of a job file, found by the local parser or by a coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problem {
     /// The stable code, such as `Y1002`.
@@ -17,11 +17,12 @@ pub struct Problem {
     pub line: usize,
     /// The column in that line, from 1.
     pub column: usize,
-    /// The flag that it is about, or the file of parameters and its line.
+    /// The flag that set the value. For a problem in a parameter file: that file and the line in
+    /// it.
     pub flag: Option<String>,
     /// The path of the field, such as `resources.memory`.
     pub field: String,
-    /// The value that was refused.
+    /// The rejected value.
     pub value: String,
     /// What is wrong.
     pub message: String,
@@ -31,9 +32,9 @@ pub struct Problem {
     pub fix: String,
 }
 
-/// Problems that were found here.
+/// Converts the problems that the local parser found.
 pub fn from_parser(problems: &Problems) -> Vec<Problem> {
-    let shown = |problem: &problem::Problem| {
+    let convert = |problem: &problem::Problem| {
         let flag = match &problem.at.origin {
             Origin::Flag(flag) => Some(flag.to_string()),
             Origin::Rows(_) => Some(problem.at.to_string()),
@@ -41,7 +42,7 @@ pub fn from_parser(problems: &Problems) -> Vec<Problem> {
         };
         Problem {
             code: problem.code.to_string(),
-            // The line of another file is none of the source.
+            // With a flag or a parameter file, the line number does not refer to the job file.
             line: if flag.is_some() { 0 } else { problem.at.line as usize },
             column: problem.at.column as usize,
             flag,
@@ -52,31 +53,33 @@ pub fn from_parser(problems: &Problems) -> Vec<Problem> {
             fix: problem.fix.clone(),
         }
     };
-    problems.list().iter().map(shown).collect()
+    problems.list().iter().map(convert).collect()
 }
 
-/// Problems that the server found. The lines are those of the text that was sent, which is the
-/// canonical form: they would mislead, so the field says where.
-pub fn from_server(list: &v1::ProblemList) -> Vec<Problem> {
-    let some = |text: &str| (!text.is_empty()).then(|| text.to_string());
-    let shown = |problem: &v1::Problem| Problem {
+/// Converts the problems that a coordinator found. Their line numbers are dropped, because they
+/// refer to the canonical spec that was sent, not to the user's file. The field's path locates each
+/// problem instead.
+pub fn from_server(problem_list: &v1::ProblemList) -> Vec<Problem> {
+    let none_if_empty = |text: &str| (!text.is_empty()).then(|| text.to_string());
+    let convert = |problem: &v1::Problem| Problem {
         code: problem.code.clone(),
         line: 0,
         column: 0,
-        flag: some(&problem.flag),
+        flag: none_if_empty(&problem.flag),
         field: problem.field.clone(),
         value: problem.value.clone(),
         message: problem.message.clone(),
-        nearest: some(&problem.nearest),
+        nearest: none_if_empty(&problem.nearest),
         fix: problem.fix.clone(),
     };
-    list.problems.iter().map(shown).collect()
+    problem_list.problems.iter().map(convert).collect()
 }
 
-/// All problems, with lines of the source where it is at hand.
-pub fn render(list: &[Problem], file: Option<&str>, source: Option<&str>) -> String {
+/// Renders all problems. `file` is the job file's name. If its text is given as `source`, each
+/// problem quotes its line.
+pub fn render(problems: &[Problem], file: Option<&str>, source: Option<&str>) -> String {
     let mut out = String::new();
-    for problem in list {
+    for problem in problems {
         if !out.is_empty() {
             out.push('\n');
         }
@@ -86,25 +89,26 @@ pub fn render(list: &[Problem], file: Option<&str>, source: Option<&str>) -> Str
 }
 
 fn one(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&str>) {
-    let mut head = Vec::new();
+    let mut heading_parts = Vec::new();
     match (&problem.flag, file) {
-        (Some(flag), _) => head.push(flag.clone()),
+        (Some(flag), _) => heading_parts.push(flag.clone()),
         (None, Some(file)) if problem.line > 0 => {
-            head.push(format!("{file}:{}:{}", problem.line, problem.column));
+            heading_parts.push(format!("{file}:{}:{}", problem.line, problem.column));
         }
-        (None, Some(file)) => head.push(file.to_string()),
+        (None, Some(file)) => heading_parts.push(file.to_string()),
         (None, None) => {}
     }
     if !problem.field.is_empty() {
-        let value = match problem.value.as_str() {
+        let value_suffix = match problem.value.as_str() {
             "" => String::new(),
             value => format!(" = {value}"),
         };
-        head.push(format!("{}{value}", problem.field));
+        heading_parts.push(format!("{}{value_suffix}", problem.field));
     }
-    head.push(format!("[{}]", problem.code));
+    heading_parts.push(format!("[{}]", problem.code));
     // Writing to a String never fails.
-    let _ = writeln!(out, "{}", head.join("  "));
+    let _ = writeln!(out, "{}", heading_parts.join("  "));
+    // Line 0 means "no line": it wraps to an index that no source has.
     if let Some(line) = source.and_then(|text| text.lines().nth(problem.line.wrapping_sub(1))) {
         caret(out, problem, line);
     }
@@ -115,15 +119,21 @@ fn one(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&
     let _ = writeln!(out, "  fix: {}", problem.fix);
 }
 
-/// The line with a mark under the column.
+/// Writes the source line, and below it a caret at the problem's column.
 fn caret(out: &mut String, problem: &Problem, line: &str) {
-    // What could move the cursor is shown as one replacement, so that columns stay.
-    let plain = |c: char| if c.is_control() { ' ' } else { c };
-    let text: String = line.chars().take(LINE_CHARS_MAX).map(plain).collect();
-    let margin = problem.line.to_string().len();
+    // Control characters could move the cursor. Each becomes one space, so the caret stays aligned.
+    let control_to_space = |c: char| if c.is_control() { ' ' } else { c };
+    let text: String = line.chars().take(LINE_CHARS_MAX).map(control_to_space).collect();
+    let line_number_width = problem.line.to_string().len();
     let _ = writeln!(out, "  {} | {}", problem.line, text.trim_end());
     if (1..=LINE_CHARS_MAX).contains(&problem.column) {
-        let _ = writeln!(out, "  {:margin$} | {:>column$}", "", "^", column = problem.column);
+        let _ = writeln!(
+            out,
+            "  {:line_number_width$} | {:>column$}",
+            "",
+            "^",
+            column = problem.column
+        );
     }
 }
 

@@ -1,101 +1,106 @@
-//! Amounts, times and words as people read them.
+//! Formats amounts, times, enum values and exit causes for people.
 
 use yard_common::ExitCause;
 use yard_common::cause::{PrepareStep, start_words};
 use yard_common::spec::time::format_rfc3339;
 use yard_proto::v1;
 
-/// Thousandths of a CPU.
+/// The API counts CPUs in thousandths.
 const MILLI: u64 = 1_000;
-/// Parts of one GPU.
+/// The API counts GPUs in ten-thousandths, called parts.
 const PARTS: u64 = yard_common::gpu::GPU_PARTS as u64;
 
-/// What is shown where there is nothing.
+/// The placeholder for an absent value.
 pub const NONE: &str = "-";
 
-/// A text without what could move the cursor, hide, or change colours: it may come from anybody.
-/// Line breaks stay.
+/// Sanitizes untrusted text for a terminal. Control characters, which could move the cursor, hide
+/// text or change colors, become U+FFFD. Tabs and newlines are kept.
 pub fn harmless(text: &str) -> String {
-    let plain = |c: char| if c.is_control() && !matches!(c, '\t' | '\n') { '\u{fffd}' } else { c };
-    text.chars().map(plain).collect()
+    let replace_control =
+        |c: char| if c.is_control() && !matches!(c, '\t' | '\n') { '\u{fffd}' } else { c };
+    text.chars().map(replace_control).collect()
 }
 
-/// A word as bash and zsh take it, in a command that is printed: `'8[6]'`.
-pub fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_alphanumeric() || "-_./:,@%+=".contains(c);
-    if !word.is_empty() && word.chars().all(plain) && !word.starts_with('=') {
-        word.into()
+/// Quotes an argument for bash and zsh if necessary, for use in a printed command: `'8[6]'`.
+pub fn quoted(argument: &str) -> String {
+    let is_shell_safe = |c: char| c.is_alphanumeric() || "-_./:,@%+=".contains(c);
+    if !argument.is_empty() && argument.chars().all(is_shell_safe) && !argument.starts_with('=') {
+        argument.into()
     } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
+        format!("'{}'", argument.replace('\'', "'\\''"))
     }
 }
 
-/// A duration in its two largest units: `3d4h`, `12m5s`, `0s`.
-pub fn duration(ms: u64) -> String {
-    yard_common::format_rounded_duration(ms)
+/// Formats a duration in its two largest units: `3d4h`, `12m5s`, `0s`.
+pub fn duration(duration_ms: u64) -> String {
+    yard_common::format_rounded_duration(duration_ms)
 }
 
-/// A duration to the hundredth or tenth of a second while it is short: `0.04s`, `12.3s`, `2m5s`.
-pub fn span(ms: u64) -> String {
-    match ms {
-        0..10_000 => format!("{}.{:02}s", ms / 1_000, ms % 1_000 / 10),
-        10_000..60_000 => format!("{}.{}s", ms / 1_000, ms % 1_000 / 100),
-        _ => duration(ms),
+/// Like [`duration`], but with fractions of a second below one minute: `0.04s`, `12.3s`, `2m5s`.
+pub fn span(duration_ms: u64) -> String {
+    match duration_ms {
+        0..10_000 => format!("{}.{:02}s", duration_ms / 1_000, duration_ms % 1_000 / 10),
+        10_000..60_000 => format!("{}.{}s", duration_ms / 1_000, duration_ms % 1_000 / 100),
+        _ => duration(duration_ms),
     }
 }
 
-/// A moment in UTC, to the second.
+/// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC, truncated to the second.
 pub fn moment(wall_ms: u64) -> String {
     format_rfc3339(wall_ms / 1_000 * 1_000)
 }
 
-/// Bytes in the largest unit that leaves a readable number: `64GiB`, `1.5TiB`.
-pub fn bytes(count: u64) -> String {
+/// Formats a size in the largest binary unit in which it is at least 1: `64GiB`, `1.5TiB`.
+pub fn bytes(size_bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut unit = 0;
-    while unit + 1 < units.len() && count >> (10 * (unit + 1)) > 0 {
-        unit += 1;
+    let mut unit_index = 0;
+    while unit_index + 1 < units.len() && size_bytes >> (10 * (unit_index + 1)) > 0 {
+        unit_index += 1;
     }
-    let size = 1u64 << (10 * unit);
-    // One decimal place, rounded down: nothing looks larger than it is.
-    let tenths = u128::from(count % size) * 10 / u128::from(size);
+    let unit_bytes = 1u64 << (10 * unit_index);
+    // One decimal place, rounded down, so that a size is never overstated.
+    let tenths = u128::from(size_bytes % unit_bytes) * 10 / u128::from(unit_bytes);
     match tenths {
-        0 => format!("{}{}", count / size, units[unit]),
-        _ => format!("{}.{tenths}{}", count / size, units[unit]),
+        0 => format!("{}{}", size_bytes / unit_bytes, units[unit_index]),
+        _ => format!("{}.{tenths}{}", size_bytes / unit_bytes, units[unit_index]),
     }
 }
 
-/// CPUs: `8`, `0.5`.
-pub fn cpus(milli: u64) -> String {
-    fraction(milli, MILLI, 3)
+/// Formats thousandths of a CPU as a number of CPUs: `8`, `0.5`.
+pub fn cpus(cpu_milli: u64) -> String {
+    fraction(cpu_milli, MILLI, 3)
 }
 
-/// GPUs: `8`, `0.5`.
-pub fn gpus(parts: u64) -> String {
-    fraction(parts, PARTS, 4)
+/// Formats ten-thousandths of a GPU as a number of GPUs: `8`, `0.5`.
+pub fn gpus(gpu_parts: u64) -> String {
+    fraction(gpu_parts, PARTS, 4)
 }
 
-/// A price that is given in millionths, with at least two decimal places: `3.06`, `0.0052`.
+/// Formats a price in millionths of the currency, with at least two decimal places: `3.06`,
+/// `0.0052`.
 pub fn price(micros: u64) -> String {
-    let digits = format!("{:06}", micros % 1_000_000);
-    format!("{}.{:0<2}", micros / 1_000_000, digits.trim_end_matches('0'))
+    let fraction_digits = format!("{:06}", micros % 1_000_000);
+    format!("{}.{:0<2}", micros / 1_000_000, fraction_digits.trim_end_matches('0'))
 }
 
-/// A cost that is given in millionths, rounded to two decimal places.
+/// Formats a cost in millionths of the currency, rounded to two decimal places.
 pub fn cost(micros: u64) -> String {
-    price(micros.saturating_add(5_000) / 10_000 * 10_000)
+    const MICROS_PER_CENT: u64 = 10_000;
+    price(micros.saturating_add(MICROS_PER_CENT / 2) / MICROS_PER_CENT * MICROS_PER_CENT)
 }
 
-fn fraction(value: u64, one: u64, places: usize) -> String {
-    let rest = value % one;
-    if rest == 0 {
-        return (value / one).to_string();
+/// Formats `value / scale` without trailing zeros. `scale` must be 10 to the power of `places`.
+fn fraction(value: u64, scale: u64, places: usize) -> String {
+    let remainder = value % scale;
+    if remainder == 0 {
+        return (value / scale).to_string();
     }
-    let digits = format!("{rest:0places$}");
-    format!("{}.{}", value / one, digits.trim_end_matches('0'))
+    let fraction_digits = format!("{remainder:0places$}");
+    format!("{}.{}", value / scale, fraction_digits.trim_end_matches('0'))
 }
 
-/// `NODE_STATE_UP` as `Up`; what this version does not know keeps its number.
+/// Formats a protobuf enum value in Pascal case, without its prefix: `NODE_STATE_UP` becomes `Up`.
+/// A value that this version does not know becomes `Unknown(number)`.
 pub fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
     let Some(name) = name.and_then(|name| name.strip_prefix(prefix)) else {
         return format!("Unknown({number})");
@@ -109,55 +114,55 @@ pub fn word(name: Option<&str>, number: i32, prefix: &str) -> String {
     out
 }
 
-/// Words of the enums of the API.
-macro_rules! words {
+/// Defines, for each listed API enum, a function that formats its values with [`word`].
+macro_rules! enum_name_functions {
     ($($(#[$doc:meta])* $name:ident($type:ident, $prefix:literal);)+) => {$(
         $(#[$doc])*
         pub fn $name(number: i32) -> String {
-            let known = v1::$type::try_from(number).ok();
-            word(known.as_ref().map(v1::$type::as_str_name), number, $prefix)
+            let known_value = v1::$type::try_from(number).ok();
+            word(known_value.as_ref().map(v1::$type::as_str_name), number, $prefix)
         }
     )+};
 }
 
-words! {
-    /// State of a job.
+enum_name_functions! {
+    /// The state of a job.
     job_state(JobState, "JOB_STATE_");
-    /// State of a task.
+    /// The state of a task.
     task_state(TaskState, "TASK_STATE_");
-    /// State of an attempt.
+    /// The state of an attempt.
     attempt_state(AttemptState, "ATTEMPT_STATE_");
-    /// State of a share.
+    /// The state of an assignment.
     assignment_state(AssignmentState, "ASSIGNMENT_STATE_");
-    /// State of a node.
+    /// The state of a node.
     node_state(NodeState, "NODE_STATE_");
-    /// Why a node takes no work.
+    /// Why a node accepts no jobs.
     node_condition(NodeCondition, "NODE_CONDITION_");
-    /// What its provider does to a machine.
+    /// The kind of interruption that a cloud has announced for a node.
     notice_kind(NoticeKind, "NOTICE_KIND_");
-    /// What is wrong with a machine.
+    /// The kind of a node's health condition.
     condition_kind(ConditionKind, "CONDITION_KIND_");
-    /// How far the setup of its pool is on a machine.
+    /// The stage of the pool's setup script on a node.
     setup_stage(SetupStage, "SETUP_STAGE_");
-    /// What that keeps from running.
+    /// The scope that a health condition excludes from scheduling: nothing, a GPU or the node.
     bars(Bars, "BARS_");
-    /// Why a task waits.
+    /// Why a task is pending.
     reason(PendingReason, "PENDING_REASON_");
-    /// Who pays.
+    /// The party that is responsible for an attempt's failure, which selects the retry budget.
     fault(Fault, "FAULT_");
-    /// What a user may do.
+    /// A user's role.
     role(Role, "ROLE_");
-    /// The part of a member.
+    /// A coordinator's role in Raft.
     member_role(MemberRole, "MEMBER_ROLE_");
-    /// How attempts are kept apart.
+    /// The isolation class, which decides what happens to ranks on a partitioned node.
     isolation(IsolationClass, "ISOLATION_CLASS_");
-    /// What a lost attempt waits for.
+    /// The event that an attempt with unreachable nodes waits for before it restarts elsewhere.
     loss_wait(LossWait, "LOSS_WAIT_");
-    /// What changed.
+    /// The kind of object that an event is about.
     object_kind(ObjectKind, "OBJECT_KIND_");
-    /// How an attempt ended.
+    /// The kind of an exit cause.
     exit_kind(ExitKind, "EXIT_KIND_");
-    /// A step of preparation.
+    /// The name of a prepare step.
     prepare_step(PrepareStep, "PREPARE_STEP_");
     /// Why an attempt was lost.
     lost_reason(LostReason, "LOST_REASON_");
@@ -169,11 +174,11 @@ words! {
     breaker_cause(BreakerCause, "BREAKER_CAUSE_");
     /// How much of a budget is spent.
     budget_level(BudgetLevel, "BUDGET_LEVEL_");
-    /// How machines are bought.
+    /// The purchase option of a machine, such as spot or dedicated.
     capacity(Capacity, "CAPACITY_");
     /// Which pools a queue uses first.
     capacity_order(CapacityOrder, "CAPACITY_ORDER_");
-    /// What an estimated start rests on.
+    /// The basis of a start estimate.
     start_basis(StartBasis, "START_BASIS_");
     /// What happens to the jobs of a machine that is removed.
     running_jobs(RunningJobs, "RUNNING_JOBS_");
@@ -188,7 +193,7 @@ const SIGNALS: [&str; 31] = [
     "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
 ];
 
-/// A number with a noun that has a regular plural: `1 file`, `2 files`.
+/// Formats a number with a noun that has a regular plural: `1 file`, `2 files`.
 pub fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
@@ -199,23 +204,23 @@ pub fn signal_name(number: u8) -> Option<String> {
     Some(format!("SIG{name}"))
 }
 
-/// Names the signal in a text that ends with a [`cause_code`]: `Signaled(11)` becomes
-/// `Signaled(SIGSEGV)`. Tables and events share their texts with CSV and JSON, which keep the
-/// number.
+/// Replaces the signal number by its name in a text that ends with a [`cause_code`]: `Signaled(11)`
+/// becomes `Signaled(SIGSEGV)`. This is a separate step because tables and event lines are built
+/// from the same strings as CSV and JSON, which keep the number.
 pub(crate) fn with_signal_name(text: &str) -> String {
-    let named = text.rsplit_once("Signaled(").and_then(|(head, tail)| {
+    let text_with_name = text.rsplit_once("Signaled(").and_then(|(head, tail)| {
         let name = signal_name(tail.strip_suffix(')')?.parse().ok()?)?;
         Some(format!("{head}Signaled({name})"))
     });
-    named.unwrap_or_else(|| text.to_string())
+    text_with_name.unwrap_or_else(|| text.to_string())
 }
 
-/// A cause for people: `Exited(1)`, `Signaled(SIGSEGV)`, `PrepareFailed(Workdir)`.
+/// Formats an exit cause for people: `Exited(1)`, `Signaled(SIGSEGV)`, `PrepareFailed(Workdir)`.
 pub fn cause(cause: &v1::ExitCause) -> String {
     with_signal_name(&cause_code(cause))
 }
 
-/// A cause as JSON and CSV have it: `Exited(1)`, `Signaled(11)`, `PrepareFailed(Workdir)`.
+/// Formats an exit cause for JSON and CSV: `Exited(1)`, `Signaled(11)`, `PrepareFailed(Workdir)`.
 pub fn cause_code(cause: &v1::ExitCause) -> String {
     let kind = exit_kind(cause.kind);
     match v1::ExitKind::try_from(cause.kind) {
@@ -224,7 +229,7 @@ pub fn cause_code(cause: &v1::ExitCause) -> String {
         }
         Ok(v1::ExitKind::StartFailed) => {
             match i32::try_from(cause.number).ok().and_then(start_words) {
-                Some(words) => format!("{kind}({words})"),
+                Some(description) => format!("{kind}({description})"),
                 None => format!("{kind}(errno {})", cause.number),
             }
         }
@@ -234,7 +239,7 @@ pub fn cause_code(cause: &v1::ExitCause) -> String {
     }
 }
 
-/// Whose fault an end was, for people.
+/// Describes who is responsible for an exit cause, as the answer to "whose fault".
 pub fn whose_fault(cause: &v1::ExitCause) -> &'static str {
     if cause.kind == v1::ExitKind::DependencyFailed as i32 {
         return "a dependency's";
@@ -278,7 +283,7 @@ mod tests {
 
     #[test]
     fn durations_have_two_units() {
-        for (ms, text) in [
+        for (duration_ms, expected) in [
             (0, "0s"),
             (999, "0s"),
             (61_000, "1m1s"),
@@ -287,13 +292,13 @@ mod tests {
             (7_530_000, "2h5m"),
             (90_061_000, "1d1h"),
         ] {
-            assert_eq!(duration(ms), text, "{ms}");
+            assert_eq!(duration(duration_ms), expected, "{duration_ms}");
         }
     }
 
     #[test]
     fn short_spans_have_fractions() {
-        for (ms, text) in [
+        for (duration_ms, expected) in [
             (0, "0.00s"),
             (47, "0.04s"),
             (9_999, "9.99s"),
@@ -301,7 +306,7 @@ mod tests {
             (59_999, "59.9s"),
             (60_000, "1m"),
         ] {
-            assert_eq!(span(ms), text, "{ms}");
+            assert_eq!(span(duration_ms), expected, "{duration_ms}");
         }
     }
 
@@ -328,13 +333,13 @@ mod tests {
     #[test]
     fn signals_are_named_for_people_and_numbered_for_programs() {
         let kind = v1::ExitKind::Signaled.into();
-        for (number, shown) in
+        for (number, expected_name) in
             [(1, "SIGHUP"), (11, "SIGSEGV"), (31, "SIGSYS"), (0, "0"), (34, "34"), (300, "300")]
         {
             let signaled = v1::ExitCause { kind, number, ..Default::default() };
-            assert_eq!(cause(&signaled), format!("Signaled({shown})"));
-            let code = format!("Signaled({number})");
-            assert_eq!(crate::view::cause(Some(&signaled))["text"], code);
+            assert_eq!(cause(&signaled), format!("Signaled({expected_name})"));
+            let expected_code = format!("Signaled({number})");
+            assert_eq!(crate::view::cause(Some(&signaled))["text"], expected_code);
         }
     }
 
@@ -343,20 +348,20 @@ mod tests {
         let exited =
             v1::ExitCause { kind: v1::ExitKind::Exited.into(), number: 3, ..Default::default() };
         assert_eq!(cause(&exited), "Exited(3)");
-        let prepare = v1::ExitCause {
+        let prepare_failed = v1::ExitCause {
             kind: v1::ExitKind::PrepareFailed.into(),
             step: v1::PrepareStep::Workdir.into(),
             ..Default::default()
         };
-        assert_eq!(cause(&prepare), "PrepareFailed(Workdir)");
-        let start = |number| {
+        assert_eq!(cause(&prepare_failed), "PrepareFailed(Workdir)");
+        let start_failure_text = |number| {
             let kind = v1::ExitKind::StartFailed.into();
             cause(&v1::ExitCause { kind, number, ..Default::default() })
         };
-        assert_eq!(start(2), "StartFailed(not found)");
-        assert_eq!(start(13), "StartFailed(not executable)");
-        assert_eq!(start(5), "StartFailed(errno 5)");
-        let lost = v1::ExitCause { kind: v1::ExitKind::NodeLost.into(), ..Default::default() };
-        assert_eq!(cause(&lost), "NodeLost");
+        assert_eq!(start_failure_text(2), "StartFailed(not found)");
+        assert_eq!(start_failure_text(13), "StartFailed(not executable)");
+        assert_eq!(start_failure_text(5), "StartFailed(errno 5)");
+        let node_lost = v1::ExitCause { kind: v1::ExitKind::NodeLost.into(), ..Default::default() };
+        assert_eq!(cause(&node_lost), "NodeLost");
     }
 }

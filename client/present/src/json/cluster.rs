@@ -158,25 +158,26 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// `members` are the cluster's coordinators.
+    /// Converts the replication status. `members` are the cluster's coordinators.
     pub fn new(status: &v1::ReplicationStatusResponse, members: &[v1::Member]) -> Self {
-        let storage = |storage: &v1::MemberStorage| {
+        let convert_storage = |storage: &v1::MemberStorage| {
             let member = members.iter().find(|member| member.id == storage.member_id);
-            let blocked_by =
+            let data_blocking_vote =
                 member.and_then(|member| view::replication::blocks_vote(member, storage));
             CoordinatorStorage {
                 id: storage.member_id,
                 listed: storage.unreachable.is_empty() && !storage.is_partly_listed,
                 lacks_required: affected(storage.lacks_required.as_ref()),
-                vote_blocked: blocked_by.is_some(),
+                vote_blocked: data_blocking_vote.is_some(),
                 problems: storage.problems.clone(),
             }
         };
-        let mut states = status.kinds.iter().flat_map(view::replication::states);
+        // For each kind of data: its lost, its unavailable and its under-replicated items.
+        let mut problem_groups = status.kinds.iter().flat_map(view::replication::states);
         Self {
-            healthy: states.all(|(_, data)| data.is_none_or(|data| data.items == 0)),
+            healthy: problem_groups.all(|(_, data)| data.is_none_or(|data| data.items == 0)),
             kinds: status.kinds.iter().map(|kind| (kind.name.clone(), kind.into())).collect(),
-            members: status.members.iter().map(storage).collect(),
+            members: status.members.iter().map(convert_storage).collect(),
             uncopied: affected(status.uncopied.as_ref()),
         }
     }
@@ -248,7 +249,7 @@ impl From<&v1::AffectedData> for AffectedData {
     }
 }
 
-/// Counts nothing if the message is absent.
+/// Converts the message. If it is absent, all counts are 0.
 fn affected(data: Option<&v1::AffectedData>) -> AffectedData {
     AffectedData::from(&data.cloned().unwrap_or_default())
 }
@@ -278,10 +279,11 @@ pub struct Service {
 
 impl From<&v1::Service> for Service {
     fn from(service: &v1::Service) -> Self {
+        let (state, _tone) = view::service::state(service);
         Self {
             name: service.name.clone(),
             service_kind: view::service::kind_name(service),
-            state: view::service::state(service).0,
+            state,
             changed_wall_ms: service.changed_wall_ms,
             active: service.active.as_ref().map(ServiceInstance::from),
             standby: all(&service.standby),

@@ -1,4 +1,4 @@
-//! Values that many objects contain.
+//! JSON types that many objects contain, and the envelopes of objects and lists.
 
 use crate::output::API_VERSION;
 use crate::text;
@@ -96,7 +96,7 @@ pub struct Object<T> {
 }
 
 impl<T> Object<T> {
-    /// An object of this kind.
+    /// Adds the API version and `kind` to an object.
     pub fn new(kind: &str, object: T) -> Self {
         Self { object, api_version: API_VERSION, kind: kind.into() }
     }
@@ -115,7 +115,7 @@ pub struct List<T> {
 }
 
 impl<T> List<T> {
-    /// `kind` is that of one item, such as `Job`.
+    /// Wraps `items` in a list. `kind` is the kind of one item: `Job` gives `JobList`.
     pub fn new(kind: &str, items: Vec<T>) -> Self {
         Self { api_version: API_VERSION, kind: format!("{kind}List"), items }
     }

@@ -35,10 +35,10 @@ pub struct Explanation {
 }
 
 impl From<&v1::ExplainResponse> for Explanation {
-    fn from(answer: &v1::ExplainResponse) -> Self {
-        let explanation = answer.explanation.clone().unwrap_or_default();
-        let now_ms = answer.now.unwrap_or_default().cluster_ms;
-        let describe = |constraint| view::constraint::text(constraint, now_ms);
+    fn from(response: &v1::ExplainResponse) -> Self {
+        let explanation = response.explanation.clone().unwrap_or_default();
+        let now_cluster_ms = response.now.unwrap_or_default().cluster_ms;
+        let describe = |constraint| view::constraint::text(constraint, now_cluster_ms);
         Self {
             job_id: explanation.job_id,
             task_index: explanation.task_index,

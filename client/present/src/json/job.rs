@@ -1,4 +1,4 @@
-//! Jobs, tasks and attempts.
+//! Jobs, tasks and attempts. The released key `shares` lists an attempt's assignments.
 
 use super::{Amounts, Cause, Stamp, all};
 use crate::text;
@@ -216,8 +216,8 @@ pub struct ImageDigest {
 }
 
 impl From<&v1::ImageDigest> for ImageDigest {
-    fn from(pinned: &v1::ImageDigest) -> Self {
-        Self { digest: pinned.digest.clone(), first_attempt: pinned.first_attempt }
+    fn from(pinned_digest: &v1::ImageDigest) -> Self {
+        Self { digest: pinned_digest.digest.clone(), first_attempt: pinned_digest.first_attempt }
     }
 }
 
@@ -331,16 +331,16 @@ pub struct Assignment {
 }
 
 impl From<&v1::AttemptShare> for Assignment {
-    fn from(share: &v1::AttemptShare) -> Self {
+    fn from(assignment: &v1::AttemptShare) -> Self {
         Self {
-            node: share.node.clone(),
-            group: share.group.clone(),
-            amounts: share.amounts.as_ref().map(Amounts::from),
-            gpu_uuids: share.gpu_uuids.clone(),
-            state: text::assignment_state(share.state),
-            exit: share.exit.as_ref().map(Cause::from),
-            ranks: share.ranks,
-            first_rank: share.first_rank,
+            node: assignment.node.clone(),
+            group: assignment.group.clone(),
+            amounts: assignment.amounts.as_ref().map(Amounts::from),
+            gpu_uuids: assignment.gpu_uuids.clone(),
+            state: text::assignment_state(assignment.state),
+            exit: assignment.exit.as_ref().map(Cause::from),
+            ranks: assignment.ranks,
+            first_rank: assignment.first_rank,
         }
     }
 }
@@ -387,12 +387,12 @@ pub struct Submitted {
 }
 
 impl From<&v1::SubmitResponse> for Submitted {
-    fn from(answer: &v1::SubmitResponse) -> Self {
+    fn from(response: &v1::SubmitResponse) -> Self {
         Self {
-            id: answer.job_id,
-            applied_index: answer.applied_index,
-            isolation: text::isolation(answer.isolation),
-            cut_off_ms: answer.cut_off_ms,
+            id: response.job_id,
+            applied_index: response.applied_index,
+            isolation: text::isolation(response.isolation),
+            cut_off_ms: response.cut_off_ms,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A job with its spec, timeline and outputs, and the files of outputs.
+//! A job with its spec, timeline and outputs, and the files in those outputs.
 
 use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, all, nonempty};
 use crate::view;
@@ -44,27 +44,28 @@ pub struct JobDetails {
 }
 
 impl JobDetails {
-    /// `attempts` are the latest ones, newest first. The result has no `utilization`.
+    /// Combines the API's responses about a job. `attempts` are its latest attempts, newest first.
+    /// `utilization` is `None`; the caller may set it.
     pub fn new(
-        answer: &v1::GetJobResponse,
+        response: &v1::GetJobResponse,
         attempts: &[v1::Attempt],
-        files: &v1::ListOutputsResponse,
+        output_list: &v1::ListOutputsResponse,
         metrics: Option<&v1::TaskMetrics>,
         warnings: &[String],
     ) -> Self {
-        let job = answer.job.clone().unwrap_or_default();
+        let job = response.job.clone().unwrap_or_default();
         Self {
             job: Job::from(&job),
             latest: LatestMetrics::from(metrics),
             warnings: warnings.to_vec(),
-            spec: serde_json::from_str(&answer.spec).unwrap_or_default(),
-            code: answer.code.as_ref().map(Code::from),
-            outputs: JobOutput::of_job(&job, &answer.spec, files),
-            undeclared_files: all(&files.undeclared),
+            spec: serde_json::from_str(&response.spec).unwrap_or_default(),
+            code: response.code.as_ref().map(Code::from),
+            outputs: JobOutput::of_job(&job, &response.spec, output_list),
+            undeclared_files: all(&output_list.undeclared),
             timeline: view::timeline::entries(&job, attempts),
             attempts: all(view::timeline::latest(attempts)),
-            search: answer.search.as_ref().map(SearchSummary::from),
-            batch: BatchProgress::of_job(answer),
+            search: response.search.as_ref().map(SearchSummary::from),
+            batch: BatchProgress::of_job(response),
             utilization: None,
         }
     }
@@ -161,11 +162,16 @@ impl From<&v1::JobOutput> for JobOutput {
 }
 
 impl JobOutput {
-    /// The outputs of the last attempt, and none for an array.
-    pub(crate) fn of_job(job: &v1::Job, spec: &str, files: &v1::ListOutputsResponse) -> Vec<Self> {
-        let stores_outputs = JobSpec::from_json(spec)
+    /// The outputs of the job's last attempt. Empty for an array, and for a job that declares no
+    /// stored output.
+    pub(crate) fn of_job(
+        job: &v1::Job,
+        spec_json: &str,
+        output_list: &v1::ListOutputsResponse,
+    ) -> Vec<Self> {
+        let stores_outputs = JobSpec::from_json(spec_json)
             .is_ok_and(|spec| spec.outputs.0.values().any(Output::is_stored));
-        if stores_outputs && !job.is_array { all(&files.outputs) } else { Vec::new() }
+        if stores_outputs && !job.is_array { all(&output_list.outputs) } else { Vec::new() }
     }
 }
 
@@ -248,14 +254,15 @@ pub struct BatchProgress {
 }
 
 impl BatchProgress {
-    fn of_job(answer: &v1::GetJobResponse) -> Option<Self> {
-        let batch = answer.batch.filter(|_| answer.search.is_none())?;
+    /// The job's progress; `None` unless it is a batch scoring job.
+    fn of_job(response: &v1::GetJobResponse) -> Option<Self> {
+        let batch = response.batch.filter(|_| response.search.is_none())?;
         Some(Self {
             items: (batch.items > 0).then_some(batch.items),
             done: batch.done,
             failed: batch.failed,
             items_per_second: batch.items_per_second,
-            remaining_ms: view::progress::remaining_ms(answer),
+            remaining_ms: view::progress::remaining_ms(response),
             merged: batch.merged,
         })
     }

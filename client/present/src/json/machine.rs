@@ -100,10 +100,10 @@ pub struct MachineDetails {
 }
 
 impl From<&v1::GetMachineResponse> for MachineDetails {
-    fn from(answer: &v1::GetMachineResponse) -> Self {
+    fn from(response: &v1::GetMachineResponse) -> Self {
         Self {
-            machine: Machine::from(&answer.machine.clone().unwrap_or_default()),
-            errors: all(&answer.errors),
+            machine: Machine::from(&response.machine.clone().unwrap_or_default()),
+            errors: all(&response.errors),
         }
     }
 }

@@ -99,12 +99,15 @@ impl From<&v1::ManagedPool> for ManagedPool {
     }
 }
 
-/// Has a key for every state that this version knows.
+/// Counts the pool's machines by lowercase state name. Every state that this version knows has a
+/// key, even if its count is 0.
 fn machine_counts(pool: &v1::ManagedPool) -> BTreeMap<String, u32> {
-    let known = v1::MachineState::Requested as i32..=v1::MachineState::Deleting as i32;
-    let counts = pool.machines.iter().map(|machines| (machines.state, machines.count));
-    let entry = |(state, count): (i32, u32)| (text::machine_state(state).to_lowercase(), count);
-    known.map(|state| (state, 0)).chain(counts).map(entry).collect()
+    let known_states = v1::MachineState::Requested as i32..=v1::MachineState::Deleting as i32;
+    let zero_counts = known_states.map(|state| (state, 0));
+    let reported_counts = pool.machines.iter().map(|machines| (machines.state, machines.count));
+    let to_entry = |(state, count): (i32, u32)| (text::machine_state(state).to_lowercase(), count);
+    // The reported counts come last, so they overwrite the zeros.
+    zero_counts.chain(reported_counts).map(to_entry).collect()
 }
 
 /// A VM size that a pool may order.

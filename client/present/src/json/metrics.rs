@@ -46,7 +46,7 @@ pub struct MetricPoint {
 }
 
 impl MetricPoint {
-    /// A point of `series`.
+    /// Converts one point of `series`.
     pub fn new(series: &v1::MetricSeries, point: &v1::MetricPoint) -> Self {
         Self {
             task: series.task,
@@ -70,11 +70,13 @@ pub struct LatestMetrics {
 }
 
 impl From<Option<&v1::TaskMetrics>> for LatestMetrics {
-    fn from(task: Option<&v1::TaskMetrics>) -> Self {
-        let values = task.iter().flat_map(|task| &task.values);
+    fn from(task_metrics: Option<&v1::TaskMetrics>) -> Self {
+        let values = task_metrics.iter().flat_map(|task_metrics| &task_metrics.values);
         Self {
             metrics: values.map(|metric| (metric.name.clone(), metric.value.into())).collect(),
-            progress: task.filter(|task| !task.values.is_empty()).map(TrainingProgress::from),
+            progress: task_metrics
+                .filter(|task_metrics| !task_metrics.values.is_empty())
+                .map(TrainingProgress::from),
         }
     }
 }
@@ -89,8 +91,8 @@ pub struct TrainingProgress {
 }
 
 impl From<&v1::TaskMetrics> for TrainingProgress {
-    fn from(task: &v1::TaskMetrics) -> Self {
-        Self { step: task.step, total_steps: task.total_steps }
+    fn from(task_metrics: &v1::TaskMetrics) -> Self {
+        Self { step: task_metrics.step, total_steps: task_metrics.total_steps }
     }
 }
 
@@ -135,8 +137,10 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// A trial of `search`.
+    /// Converts one trial of `search`.
     pub fn new(search: &v1::SearchStatus, trial: &v1::Trial) -> Self {
+        let parameter_names = search.parameters.iter().cloned();
+        let parameter_values = trial.values.iter().cloned();
         Self {
             job: trial.job_id,
             task: trial.task,
@@ -144,12 +148,7 @@ impl Trial {
             value: trial.value.map(MetricValue::from),
             step: trial.value.map(|_| trial.step),
             rungs_passed: trial.rungs_passed,
-            parameters: search
-                .parameters
-                .iter()
-                .cloned()
-                .zip(trial.values.iter().cloned())
-                .collect(),
+            parameters: parameter_names.zip(parameter_values).collect(),
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The public JSON of Trainyard, as types: `-o json`, the REST API and webhooks.
 //!
-//! A field is a released key: never rename or remove one, or change its type. An `Option` is
-//! printed as `null`, unless the field says that it is skipped. Doc comments become the
-//! descriptions in the OpenAPI document, so write them for users. A key that ends in `_wall_ms` is
-//! a Unix time, and one that ends in `_cluster_ms` is on the cluster's monotonic clock.
+//! Every field is a released JSON key: never rename or remove one, or change its type. `None` is
+//! printed as `null`, unless the field has `skip_serializing_if` or is flattened. Doc comments
+//! become the descriptions in the OpenAPI document, so write them for users. A key that ends in
+//! `_wall_ms` is a Unix time, and one that ends in `_cluster_ms` is on the cluster's monotonic
+//! clock.
 
 mod access;
 mod cluster;
@@ -40,7 +41,7 @@ pub use volume::*;
 use serde::Serialize;
 use serde_json::Value;
 
-/// The JSON of an object, with its keys in alphabetical order, as all formats print them.
+/// Serializes an object. Its keys are in alphabetical order, which all output formats keep.
 ///
 /// # Panics
 /// If the object has a map whose keys are not strings. No type of this module has one.
@@ -48,21 +49,21 @@ pub fn to_value(object: impl Serialize) -> Value {
     serde_json::to_value(object).expect("all map keys are strings")
 }
 
-/// Adds the keys of `part` to a JSON object.
-pub(crate) fn extend(object: &mut Value, part: impl Serialize) {
-    if let Value::Object(fields) = to_value(part) {
+/// Serializes `extra_fields`, and adds its keys to the JSON `object`.
+pub(crate) fn extend(object: &mut Value, extra_fields: impl Serialize) {
+    if let Value::Object(fields) = to_value(extra_fields) {
         for (key, value) in fields {
             object[key] = value;
         }
     }
 }
 
-/// Converts each message to its JSON type.
+/// Converts a list of protobuf messages to a list of the corresponding JSON type.
 pub fn all<M, T: From<M>>(messages: impl IntoIterator<Item = M>) -> Vec<T> {
     messages.into_iter().map(T::from).collect()
 }
 
-/// None for an empty string, by which protobuf marks an absent one.
+/// Maps an empty string, which in protobuf means an absent value, to `None`.
 fn nonempty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_string())
 }

@@ -1,4 +1,4 @@
-//! Nodes, as the coordinators know them.
+//! Nodes with their GPUs, health conditions and cached images.
 
 use super::{Amounts, Machine, NodeFacts, all};
 use crate::text;
@@ -125,12 +125,12 @@ pub struct NodeDetails {
 }
 
 impl From<&v1::GetNodeResponse> for NodeDetails {
-    fn from(answer: &v1::GetNodeResponse) -> Self {
+    fn from(response: &v1::GetNodeResponse) -> Self {
         Self {
-            node: Node::from(&answer.node.clone().unwrap_or_default()),
-            facts: answer.facts.as_ref().map(NodeFacts::from),
-            kept_bytes: answer.kept_bytes,
-            machine: answer.machine.as_ref().map(Machine::from),
+            node: Node::from(&response.node.clone().unwrap_or_default()),
+            facts: response.facts.as_ref().map(NodeFacts::from),
+            kept_bytes: response.kept_bytes,
+            machine: response.machine.as_ref().map(Machine::from),
         }
     }
 }
@@ -249,11 +249,11 @@ pub struct WithheldGpu {
 }
 
 impl From<&v1::HeldBackGpu> for WithheldGpu {
-    fn from(withheld: &v1::HeldBackGpu) -> Self {
+    fn from(withheld_gpu: &v1::HeldBackGpu) -> Self {
         Self {
-            gpu: withheld.gpu.clone(),
-            reason: withheld.reason.clone(),
-            since_wall_ms: withheld.since_wall_ms,
+            gpu: withheld_gpu.gpu.clone(),
+            reason: withheld_gpu.reason.clone(),
+            since_wall_ms: withheld_gpu.since_wall_ms,
         }
     }
 }

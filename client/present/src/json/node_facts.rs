@@ -1,4 +1,5 @@
-//! What an agent reports about its host.
+//! A node's inventory: the hardware, software and problems that its agent reports. The released key
+//! and type names call the inventory `facts`.
 
 use super::all;
 use schemars::JsonSchema;
@@ -49,27 +50,27 @@ pub struct NodeFacts {
 }
 
 impl From<&v1::NodeFacts> for NodeFacts {
-    fn from(facts: &v1::NodeFacts) -> Self {
+    fn from(inventory: &v1::NodeFacts) -> Self {
         Self {
-            told_wall_ms: facts.told_wall_ms,
-            hostname: facts.hostname.clone(),
-            kernel: facts.kernel.clone(),
-            cgroups: facts.cgroups.clone(),
-            cpu_model: facts.cpu_model.clone(),
-            numa_cpus: facts.numa_cpus.clone(),
-            networks: all(&facts.networks),
-            disks: all(&facts.disks),
-            gpu_source: facts.gpu_source.clone(),
-            driver_version: facts.driver_version.clone(),
-            nvml_version: facts.nvml_version.clone(),
-            cuda_version: facts.cuda_version.clone(),
-            gpus: all(&facts.gpus),
-            stuck: all(&facts.stuck),
-            late: all(&facts.late),
-            preparing: all(&facts.preparing),
-            memory_reserved_bytes: facts.memory_reserved_bytes,
-            mounts: all(&facts.mounts),
-            served: all(&facts.served),
+            told_wall_ms: inventory.told_wall_ms,
+            hostname: inventory.hostname.clone(),
+            kernel: inventory.kernel.clone(),
+            cgroups: inventory.cgroups.clone(),
+            cpu_model: inventory.cpu_model.clone(),
+            numa_cpus: inventory.numa_cpus.clone(),
+            networks: all(&inventory.networks),
+            disks: all(&inventory.disks),
+            gpu_source: inventory.gpu_source.clone(),
+            driver_version: inventory.driver_version.clone(),
+            nvml_version: inventory.nvml_version.clone(),
+            cuda_version: inventory.cuda_version.clone(),
+            gpus: all(&inventory.gpus),
+            stuck: all(&inventory.stuck),
+            late: all(&inventory.late),
+            preparing: all(&inventory.preparing),
+            memory_reserved_bytes: inventory.memory_reserved_bytes,
+            mounts: all(&inventory.mounts),
+            served: all(&inventory.served),
         }
     }
 }
@@ -238,8 +239,12 @@ pub struct StuckProcesses {
 }
 
 impl From<&v1::StuckProcesses> for StuckProcesses {
-    fn from(stuck: &v1::StuckProcesses) -> Self {
-        Self { job_id: stuck.job_id, node: stuck.node.clone(), text: stuck.text.clone() }
+    fn from(stuck_processes: &v1::StuckProcesses) -> Self {
+        Self {
+            job_id: stuck_processes.job_id,
+            node: stuck_processes.node.clone(),
+            text: stuck_processes.text.clone(),
+        }
     }
 }
 
@@ -289,13 +294,13 @@ pub struct LateOutput {
 }
 
 impl From<&v1::LateOutput> for LateOutput {
-    fn from(late: &v1::LateOutput) -> Self {
+    fn from(late_output: &v1::LateOutput) -> Self {
         Self {
-            job_id: late.job_id,
-            task_index: late.task_index,
-            attempt: late.attempt,
-            node: late.node.clone(),
-            text: late.text.clone(),
+            job_id: late_output.job_id,
+            task_index: late_output.task_index,
+            attempt: late_output.attempt,
+            node: late_output.node.clone(),
+            text: late_output.text.clone(),
         }
     }
 }
@@ -346,8 +351,8 @@ pub struct MountUse {
 }
 
 impl From<&v1::MountUse> for MountUse {
-    fn from(usage: &v1::MountUse) -> Self {
-        Self { job_id: usage.job_id, path: usage.path.clone() }
+    fn from(mount_use: &v1::MountUse) -> Self {
+        Self { job_id: mount_use.job_id, path: mount_use.path.clone() }
     }
 }
 
@@ -369,14 +374,14 @@ pub struct ServedDirectory {
 }
 
 impl From<&v1::ServedDirectory> for ServedDirectory {
-    fn from(served: &v1::ServedDirectory) -> Self {
+    fn from(served_directory: &v1::ServedDirectory) -> Self {
         Self {
-            name: served.name.clone(),
-            path: served.directory.clone(),
-            problem: served.problem.clone(),
-            since_wall_ms: served.since_wall_ms,
-            bytes: served.bytes,
-            free_bytes: served.free_bytes,
+            name: served_directory.name.clone(),
+            path: served_directory.directory.clone(),
+            problem: served_directory.problem.clone(),
+            since_wall_ms: served_directory.since_wall_ms,
+            bytes: served_directory.bytes,
+            free_bytes: served_directory.free_bytes,
         }
     }
 }

@@ -5,7 +5,11 @@ use crate::text;
 use crate::view;
 use schemars::JsonSchema;
 use serde::Serialize;
+use yard_common::gpu::GPU_PARTS;
 use yard_proto::v1;
+
+/// The divisor for amounts that the API gives in thousandths.
+const MILLI_PER_UNIT: f64 = 1e3;
 
 /// A queue.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -154,13 +158,13 @@ pub struct QuotaUsage {
 }
 
 impl From<&v1::Holding> for QuotaUsage {
-    fn from(held: &v1::Holding) -> Self {
+    fn from(usage: &v1::Holding) -> Self {
         Self {
-            jobs: held.jobs,
-            job_bytes: held.job_bytes,
-            tasks: held.tasks,
-            gpus: text::gpus(held.gpu_parts),
-            amounts: held.amounts.as_ref().map(Amounts::from),
+            jobs: usage.jobs,
+            job_bytes: usage.job_bytes,
+            tasks: usage.tasks,
+            gpus: text::gpus(usage.gpu_parts),
+            amounts: usage.amounts.as_ref().map(Amounts::from),
         }
     }
 }
@@ -263,8 +267,8 @@ pub struct Scheduler {
 }
 
 impl From<&v1::GetSchedulingResponse> for Scheduler {
-    fn from(answer: &v1::GetSchedulingResponse) -> Self {
-        Self { half_life_ms: answer.half_life_ms, topology: all(&answer.topology) }
+    fn from(response: &v1::GetSchedulingResponse) -> Self {
+        Self { half_life_ms: response.half_life_ms, topology: all(&response.topology) }
     }
 }
 
@@ -310,10 +314,10 @@ impl From<&v1::FairShare> for FairShare {
             workspace: share.workspace.clone(),
             user: nonempty(&share.user),
             weight: share.user.is_empty().then_some(share.weight),
-            guaranteed_gpus: share.guaranteed_gpu_parts as f64 / 1e4,
-            guaranteed_cpus: share.guaranteed_cpu_milli as f64 / 1e3,
-            running: share.running_milli as f64 / 1e3,
-            average: share.average_milli as f64 / 1e3,
+            guaranteed_gpus: share.guaranteed_gpu_parts as f64 / f64::from(GPU_PARTS),
+            guaranteed_cpus: share.guaranteed_cpu_milli as f64 / MILLI_PER_UNIT,
+            running: share.running_milli as f64 / MILLI_PER_UNIT,
+            average: share.average_milli as f64 / MILLI_PER_UNIT,
         }
     }
 }

@@ -1,3 +1,5 @@
+//! Tests that the public JSON keeps its released keys, types and values.
+
 use super::*;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, json};
@@ -6,10 +8,10 @@ use yard_proto::v1;
 /// The schemas of all types that are printed, and of the types that those contain, by name.
 fn schemas() -> Map<String, Value> {
     let mut generator = SchemaSettings::draft2020_12().for_serialize().into_generator();
-    macro_rules! add {
+    macro_rules! add_schemas {
         ($($name:ident)*) => { $(generator.subschema_for::<$name>();)* };
     }
-    add!(
+    add_schemas!(
         AdjustedJob AuditRecord BudgetChange ClusterWithReplication Context Cost Difference DryRun
         Event Experiment Explanation FairShare File FileServer Invitation JobDetails MachineDetails
         MetricPoint NodeDetails NodeImage Plan Pool PoolFinding PoolStop Queue Reservation
@@ -19,7 +21,7 @@ fn schemas() -> Map<String, Value> {
     generator.take_definitions(true)
 }
 
-/// A type in short, such as `[string]` or `Stamp|null`.
+/// The type of a schema in short notation, such as `[string]` or `Stamp|null`.
 fn type_name(schema: &Value) -> String {
     if let Some(reference) = schema["$ref"].as_str() {
         return reference.trim_start_matches("#/$defs/").into();
@@ -27,28 +29,31 @@ fn type_name(schema: &Value) -> String {
     if let Some(choices) = schema["anyOf"].as_array() {
         return choices.iter().map(type_name).collect::<Vec<_>>().join("|");
     }
-    let name = |kind: &Value| match kind.as_str() {
+    let name_of_json_type = |json_type: &Value| match json_type.as_str() {
         Some("array") => format!("[{}]", type_name(&schema["items"])),
         Some("object") => format!("{{{}}}", type_name(&schema["additionalProperties"])),
         other => other.unwrap_or("any").to_string(),
     };
     match &schema["type"] {
-        Value::Array(kinds) => kinds.iter().map(name).collect::<Vec<_>>().join("|"),
-        kind => name(kind),
+        Value::Array(json_types) => {
+            json_types.iter().map(name_of_json_type).collect::<Vec<_>>().join("|")
+        }
+        json_type => name_of_json_type(json_type),
     }
 }
 
-/// A line per type, with its keys as `key:type`. A `?` marks a key that may be absent.
+/// Lists the current keys in the format of `released_keys.txt`: a line per type, with its keys as
+/// `key:type`. A `?` marks a key that may be absent.
 fn keys() -> String {
     let mut text = String::new();
     for (name, schema) in schemas() {
         text += &name;
         for (key, property) in schema["properties"].as_object().into_iter().flatten() {
             assert!(property["description"].is_string(), "{name}.{key} has no description");
-            let required = schema["required"].as_array();
-            let mark =
-                if required.is_some_and(|keys| keys.contains(&json!(key))) { "" } else { "?" };
-            text += &format!(" {key}{mark}:{}", type_name(property));
+            let required_keys = schema["required"].as_array();
+            let is_required = required_keys.is_some_and(|required| required.contains(&json!(key)));
+            let optional_mark = if is_required { "" } else { "?" };
+            text += &format!(" {key}{optional_mark}:{}", type_name(property));
         }
         text.push('\n');
     }
@@ -58,20 +63,24 @@ fn keys() -> String {
 #[test]
 fn released_keys_keep_their_names_and_types() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/json/released_keys.txt");
-    let released = std::fs::read_to_string(path).unwrap();
-    let current = keys();
-    for line in released.lines() {
-        let name = line.split(' ').next().unwrap();
-        let found = current.lines().find(|line| line.split(' ').next() == Some(name));
-        let words: Vec<&str> = found.unwrap_or_default().split(' ').collect();
-        for word in line.split(' ') {
-            assert!(words.contains(&word), "{name} no longer has the released {word}");
+    let released_listing = std::fs::read_to_string(path).unwrap();
+    let current_listing = keys();
+    for released_line in released_listing.lines() {
+        let name = released_line.split(' ').next().unwrap();
+        let current_line =
+            current_listing.lines().find(|line| line.split(' ').next() == Some(name));
+        let current_entries: Vec<&str> = current_line.unwrap_or_default().split(' ').collect();
+        for entry in released_line.split(' ') {
+            assert!(current_entries.contains(&entry), "{name} no longer has the released {entry}");
         }
     }
     if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(path, &current).unwrap();
+        std::fs::write(path, &current_listing).unwrap();
     } else {
-        assert!(current == released, "record new keys: UPDATE=1 cargo test -p yard-present keys");
+        assert!(
+            current_listing == released_listing,
+            "record new keys: UPDATE=1 cargo test -p yard-present keys"
+        );
     }
 }
 

@@ -89,13 +89,14 @@ pub struct FileServer {
 
 impl From<&v1::FileServer> for FileServer {
     fn from(server: &v1::FileServer) -> Self {
+        let (state, _tone) = view::file_servers::state(server);
         Self {
             name: server.name.clone(),
             workspace: server.workspace.clone(),
             node: server.node.clone(),
             path: server.directory.clone(),
             read_only: server.read_only,
-            state: view::file_servers::state(server).0,
+            state,
             reason: server.problem.clone(),
             bytes: server.bytes,
             free_bytes: server.free_bytes,
