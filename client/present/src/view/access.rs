@@ -1,33 +1,36 @@
-//! Roles: what they allow, and the warnings about changes to them.
+//! Users' roles: the role that applies in a workspace, and warnings about role changes and Unix
+//! accounts.
 
 use crate::text;
 use yard_proto::v1::{Grant, Role, User};
 
 /// The workspace that every cluster has.
 pub const DEFAULT_WORKSPACE: &str = "default";
-/// The names that one message lists. Further ones are only counted.
+/// The maximum number of names that one message lists. Further names are only counted.
 const NAMES_MAX: usize = 10;
 
-/// The role that applies in a workspace; with an empty name, the cluster-wide role.
+/// The highest role that applies in a workspace. For an empty name, returns the cluster-wide role.
 pub fn role_in(grants: &[Grant], workspace: &str) -> Role {
     let applies = |grant: &&Grant| grant.workspace.is_empty() || grant.workspace == workspace;
     grants.iter().filter(applies).map(Grant::role).max().unwrap_or(Role::Unspecified)
 }
 
-/// The workspace of commands that name none: `default` if the user can submit to it, and otherwise
-/// the only workspace to which the user can. For a user who can submit nowhere, the same rule
-/// applies to viewing.
+/// The workspace that a command uses without `--workspace`: `default` if the user can submit to it,
+/// and otherwise the only workspace to which the user can submit. For a user who can submit
+/// nowhere, the same rule applies to viewing. `None` if there is no such workspace, or several.
 pub fn default_workspace(grants: &[Grant]) -> Option<&str> {
     let can_submit = grants.iter().any(|grant| grant.role() >= Role::User);
-    let needed = if can_submit { Role::User } else { Role::Viewer };
-    if role_in(grants, DEFAULT_WORKSPACE) >= needed {
+    let required_role = if can_submit { Role::User } else { Role::Viewer };
+    if role_in(grants, DEFAULT_WORKSPACE) >= required_role {
         return Some(DEFAULT_WORKSPACE);
     }
-    let mut candidates = grants.iter().filter(|grant| grant.role() >= needed);
-    candidates.next().filter(|_| candidates.next().is_none()).map(|only| only.workspace.as_str())
+    let mut candidates = grants.iter().filter(|grant| grant.role() >= required_role);
+    let first_grant = candidates.next()?;
+    let is_unique = candidates.next().is_none();
+    is_unique.then_some(first_grant.workspace.as_str())
 }
 
-/// The fix for a command that needs one of the user's workspaces.
+/// The hint for a user who has no default workspace, and so must pass `--workspace`.
 pub fn choose_workspace(grants: &[Grant]) -> String {
     let names = grants.iter().map(|grant| &grant.workspace).filter(|name| !name.is_empty());
     match listed(names) {
@@ -38,54 +41,68 @@ pub fn choose_workspace(grants: &[Grant]) -> String {
 
 /// The line that lists all roles of a user.
 pub fn roles_line(user: &str, grants: &[Grant]) -> String {
-    let role = |grant: &Grant| match grant.workspace.as_str() {
+    let describe_grant = |grant: &Grant| match grant.workspace.as_str() {
         "" => format!("{} in all workspaces (cluster-wide)", name_of(grant.role())),
         workspace => format!("{} in workspace {workspace}", name_of(grant.role())),
     };
-    let roles: Vec<String> = grants.iter().map(role).collect();
+    let roles: Vec<String> = grants.iter().map(describe_grant).collect();
     format!("roles of {user}: {}", if roles.is_empty() { "none".into() } else { roles.join(", ") })
 }
 
-/// Warnings about a change that grants more, or removes less, than its author may have meant.
-/// `changed` has the workspaces whose role was set or removed; an empty name is the cluster.
-pub fn warnings(user: &str, before: &[Grant], after: &[Grant], changed: &[String]) -> Vec<String> {
+/// Warnings about a role change that grants more, or removes less, than the admin may have meant.
+/// `changed_workspaces` are those whose role was set or removed; an empty name stands for the
+/// cluster-wide role.
+pub fn warnings(
+    user: &str,
+    old_grants: &[Grant],
+    new_grants: &[Grant],
+    changed_workspaces: &[String],
+) -> Vec<String> {
     let mut lines = Vec::new();
-    let was = role_in(before, "");
-    let cluster_wide = role_in(after, "");
-    let remove = format!("yard user set {user} --role none");
-    let role = name_of(cluster_wide);
-    if cluster_wide > was {
-        let undo = if was == Role::Unspecified { "none".into() } else { name_of(was) };
+    let old_cluster_role = role_in(old_grants, "");
+    let cluster_role = role_in(new_grants, "");
+    let remove_command = format!("yard user set {user} --role none");
+    let role = name_of(cluster_role);
+    if cluster_role > old_cluster_role {
+        let old_role_name = if old_cluster_role == Role::Unspecified {
+            "none".into()
+        } else {
+            name_of(old_cluster_role)
+        };
         lines.push(format!(
             "this widens access: {user} is now {role} in all workspaces; to undo it: yard user set \
-             {user} --role {undo}; to change the role in one workspace, add --workspace NAME"
+             {user} --role {old_role_name}; to change the role in one workspace, add --workspace \
+             NAME"
         ));
     }
-    for workspace in changed.iter().filter(|name| !name.is_empty()) {
-        let own = after.iter().find(|grant| grant.workspace == *workspace);
-        if cluster_wide > own.map_or(Role::Unspecified, Grant::role) {
+    for workspace in changed_workspaces.iter().filter(|name| !name.is_empty()) {
+        let workspace_grant = new_grants.iter().find(|grant| grant.workspace == *workspace);
+        if cluster_role > workspace_grant.map_or(Role::Unspecified, Grant::role) {
             lines.push(format!(
                 "{user} is still {role} in workspace {workspace}, through the cluster-wide role; \
-                 to remove that role: {remove}"
+                 to remove that role: {remove_command}"
             ));
             return lines;
         }
     }
-    if changed.iter().any(String::is_empty) {
-        let kept = after.iter().filter(|grant| grant.role() > cluster_wide);
-        // Removing the cluster-wide role is the way to restrict a user to their workspaces.
-        lines.extend(kept.filter(|_| cluster_wide != Role::Unspecified).map(|grant| {
-            let role = name_of(grant.role());
-            let workspace = &grant.workspace;
-            format!(
-                "{user} is still {role} in workspace {workspace}; to remove that role: {remove} \
-                 --workspace {workspace}"
-            )
-        }));
-    } else if was != Role::Unspecified {
+    let is_cluster_role_changed = changed_workspaces.iter().any(String::is_empty);
+    if is_cluster_role_changed {
+        // Removing the cluster-wide role is the way to restrict a user to their workspaces, so the
+        // remaining roles need no warning then.
+        if cluster_role != Role::Unspecified {
+            for grant in new_grants.iter().filter(|grant| grant.role() > cluster_role) {
+                let role = name_of(grant.role());
+                let workspace = &grant.workspace;
+                lines.push(format!(
+                    "{user} is still {role} in workspace {workspace}; to remove that role: \
+                     {remove_command} --workspace {workspace}"
+                ));
+            }
+        }
+    } else if old_cluster_role != Role::Unspecified {
         lines.push(format!(
             "{user} also has access to all other workspaces, as {role}; to remove that role: \
-             {remove}"
+             {remove_command}"
         ));
     }
     lines
@@ -93,8 +110,8 @@ pub fn warnings(user: &str, before: &[Grant], after: &[Grant], changed: &[String
 
 /// A warning if a user can submit jobs, but has no Unix account to run them.
 pub fn missing_account_warning(user: &User) -> Option<String> {
-    let submits = user.grants.iter().any(|grant| grant.role() >= Role::User);
-    (submits && user.unix_login.is_empty()).then(|| {
+    let can_submit = user.grants.iter().any(|grant| grant.role() >= Role::User);
+    (can_submit && user.unix_login.is_empty()).then(|| {
         format!(
             "{0} has no Unix account, so their jobs fail on agents that run as root, except on a \
              `yard dev` cluster and in pools with --create-accounts; to set one: yard user set {0} \
@@ -105,19 +122,24 @@ pub fn missing_account_warning(user: &User) -> Option<String> {
 }
 
 /// A warning if a user shares a Unix account with a user of other workspaces.
-pub fn shared_account_warning(user: &User, all: &[User]) -> Option<String> {
-    let is_separate = |other: &User| {
-        let lacks = |one: &User, grant: &Grant| role_in(&one.grants, &grant.workspace) < Role::User;
-        let submits = |grant: &&Grant| grant.role() >= Role::User;
-        let mut own = user.grants.iter().filter(submits);
-        let mut theirs = other.grants.iter().filter(submits);
-        let both_submit = own.clone().next().is_some() && theirs.clone().next().is_some();
-        both_submit && (own.any(|it| lacks(other, it)) || theirs.any(|it| lacks(user, it)))
+pub fn shared_account_warning(user: &User, all_users: &[User]) -> Option<String> {
+    let allows_submit = |grant: &&Grant| grant.role() >= Role::User;
+    let can_submit = |account: &User| account.grants.iter().any(|grant| allows_submit(&grant));
+    // Whether `first` can submit to a workspace to which `second` cannot.
+    let has_extra_workspace = |first: &User, second: &User| {
+        let mut submit_grants = first.grants.iter().filter(allows_submit);
+        submit_grants.any(|grant| role_in(&second.grants, &grant.workspace) < Role::User)
+    };
+    let submits_to_different_workspaces = |other: &&User| {
+        let both_can_submit = can_submit(user) && can_submit(other);
+        both_can_submit && (has_extra_workspace(user, other) || has_extra_workspace(other, user))
     };
     let name = &user.name;
     let login = &user.unix_login;
-    let same = all.iter().filter(|other| other.unix_login == *login && !other.disabled);
-    let names = listed(same.filter(|other| is_separate(other)).map(|other| &other.name));
+    let users_with_same_login =
+        all_users.iter().filter(|other| other.unix_login == *login && !other.disabled);
+    let conflicting_users = users_with_same_login.filter(submits_to_different_workspaces);
+    let names = listed(conflicting_users.map(|other| &other.name));
     (!login.is_empty() && !names.is_empty()).then(|| {
         format!(
             "{name} shares the Unix account {login} with {names}, so their jobs can read each \
@@ -140,12 +162,13 @@ pub fn cluster_wide_note(workspace: &str, users: &[User]) -> Option<String> {
     })
 }
 
-/// The first few items, separated by commas, and the number of the others.
+/// Joins the first few items with commas, and counts the rest: `a, b and 3 more`.
 pub fn listed(mut items: impl Iterator<Item = impl ToString>) -> String {
-    let first: Vec<String> = items.by_ref().take(NAMES_MAX).map(|item| item.to_string()).collect();
+    let listed_items: Vec<String> =
+        items.by_ref().take(NAMES_MAX).map(|item| item.to_string()).collect();
     match items.count() {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
+        0 => listed_items.join(", "),
+        omitted_count => format!("{} and {omitted_count} more", listed_items.join(", ")),
     }
 }
 
@@ -159,12 +182,12 @@ mod tests {
 
     /// Parses roles such as `user admin@vision`.
     fn grants(text: &str) -> Vec<Grant> {
-        let grant = |text: &str| {
+        let parse_grant = |text: &str| {
             let (role, workspace) = text.split_once('@').unwrap_or((text, ""));
             let role = Role::from_str_name(&format!("ROLE_{}", role.to_uppercase())).unwrap();
             Grant { workspace: workspace.into(), role: role.into() }
         };
-        text.split_whitespace().map(grant).collect()
+        text.split_whitespace().map(parse_grant).collect()
     }
 
     #[test]
@@ -187,7 +210,7 @@ mod tests {
 
     #[test]
     fn surprising_changes_of_roles_get_a_warning() {
-        for (before, after, changed, expected) in [
+        for (old_roles, new_roles, changed_workspace, expected_parts) in [
             ("", "user", "", &["widens"][..]),
             ("", "user@speech", "speech", &[]),
             ("admin", "viewer", "", &[]),
@@ -198,23 +221,28 @@ mod tests {
             ("user user@speech", "user", "speech", &["still user in workspace speech"]),
             ("user", "user user@speech", "speech", &["all other workspaces"]),
         ] {
-            let found = warnings("cat", &grants(before), &grants(after), &[changed.into()]);
-            assert_eq!(found.len(), expected.len(), "{before} to {after}: {found:?}");
+            let lines = warnings(
+                "cat",
+                &grants(old_roles),
+                &grants(new_roles),
+                &[changed_workspace.into()],
+            );
+            assert_eq!(lines.len(), expected_parts.len(), "{old_roles} to {new_roles}: {lines:?}");
             assert!(
-                found.iter().zip(expected).all(|(line, part)| line.contains(part)),
-                "{found:?}"
+                lines.iter().zip(expected_parts).all(|(line, part)| line.contains(part)),
+                "{lines:?}"
             );
         }
     }
 
     #[test]
     fn a_user_who_can_submit_needs_a_unix_account() {
-        let warns = |login: &str, roles: &str| {
+        let has_warning = |login: &str, roles: &str| {
             let user = User { unix_login: login.into(), grants: grants(roles), ..User::default() };
             missing_account_warning(&user).is_some()
         };
-        assert!(warns("", "user@vision"));
-        assert!(!warns("ci", "user@vision") && !warns("", "viewer"));
+        assert!(has_warning("", "user@vision"));
+        assert!(!has_warning("ci", "user@vision") && !has_warning("", "viewer"));
     }
 
     #[test]
@@ -226,10 +254,14 @@ mod tests {
             ..User::default()
         };
         let ann = user("ann", "lab", "user@vision");
-        let warns = |other: User| shared_account_warning(&ann, &[ann.clone(), other]).is_some();
-        assert!(warns(user("ben", "lab", "user@speech")) && warns(user("ben", "lab", "admin")));
-        assert!(!warns(user("ben", "lab", "admin@vision")));
-        assert!(!warns(user("ben", "lab", "viewer@speech")));
-        assert!(!warns(user("ben", "ben", "user@speech")));
+        let has_warning =
+            |other_user: User| shared_account_warning(&ann, &[ann.clone(), other_user]).is_some();
+        assert!(
+            has_warning(user("ben", "lab", "user@speech"))
+                && has_warning(user("ben", "lab", "admin"))
+        );
+        assert!(!has_warning(user("ben", "lab", "admin@vision")));
+        assert!(!has_warning(user("ben", "lab", "viewer@speech")));
+        assert!(!has_warning(user("ben", "ben", "user@speech")));
     }
 }

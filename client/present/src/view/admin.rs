@@ -1,4 +1,5 @@
-//! Queues, pools, users, settings, contexts, and the cluster as a whole.
+//! The listings of queues, workspaces, pools, volumes, secrets, users, settings and contexts, and
+//! the output of an invitation token.
 
 use super::{managed_pool, quota};
 use crate::json::{self, to_value};
@@ -11,12 +12,13 @@ fn yes(flag: bool) -> String {
     if flag { "yes".into() } else { "no".into() }
 }
 
-fn limit_ms(ms: Option<u64>) -> String {
-    ms.map_or(NONE.into(), text::duration)
+fn limit_ms(time_limit_ms: Option<u64>) -> String {
+    time_limit_ms.map_or(NONE.into(), text::duration)
 }
 
-/// Queues as a list.
+/// The listing of queues.
 pub fn queues(queues: &[v1::Queue]) -> Listing {
+    const STARTS_COLUMN: usize = 3;
     let columns = vec![
         column("NAME"),
         column("PRIO").right(),
@@ -30,9 +32,9 @@ pub fn queues(queues: &[v1::Queue]) -> Listing {
         column("QUOTA").wide(),
         column("QUOTA PER USER").wide(),
     ];
-    let row = |queue: &v1::Queue| {
+    let to_row = |queue: &v1::Queue| {
         let settings = queue.settings.clone().unwrap_or_default();
-        let held = queue.held.unwrap_or_default();
+        let usage = queue.held.unwrap_or_default();
         let pools = settings.pools.join(",");
         Row {
             cells: vec![
@@ -41,19 +43,19 @@ pub fn queues(queues: &[v1::Queue]) -> Listing {
                 yes(settings.accepts),
                 yes(settings.starts),
                 queue.jobs_pending.to_string(),
-                held.tasks.to_string(),
-                text::gpus(held.gpu_parts),
+                usage.tasks.to_string(),
+                text::gpus(usage.gpu_parts),
                 limit_ms(settings.time_limit_max_ms),
                 if pools.is_empty() { "any".into() } else { pools },
-                quota::cell(queue.limit.as_ref(), Some(&held)),
+                quota::cell(queue.limit.as_ref(), Some(&usage)),
                 quota::cell(queue.limit_each_owner.as_ref(), None),
             ],
             value: to_value(json::Queue::from(queue)),
             name: queue.name.clone(),
-            tones: vec![(3, if settings.starts { Tone::Plain } else { Tone::Bad })],
+            tones: vec![(STARTS_COLUMN, if settings.starts { Tone::Plain } else { Tone::Bad })],
         }
     };
-    Listing { kind: "Queue", columns, rows: queues.iter().map(row).collect() }
+    Listing { kind: "Queue", columns, rows: queues.iter().map(to_row).collect() }
 }
 
 /// The line of `yard queue show` for a queue that prefers spot pools; otherwise empty.
@@ -64,7 +66,7 @@ pub fn capacity_line(queue: &v1::Queue) -> &'static str {
     }
 }
 
-/// Workspaces as a list.
+/// The listing of workspaces.
 pub fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
     let columns = vec![
         column("NAME"),
@@ -73,25 +75,25 @@ pub fn workspaces(workspaces: &[v1::Workspace]) -> Listing {
         column("GPUS").right(),
         column("QUOTA").wide(),
     ];
-    let row = |workspace: &v1::Workspace| {
-        let held = workspace.held.unwrap_or_default();
+    let to_row = |workspace: &v1::Workspace| {
+        let usage = workspace.held.unwrap_or_default();
         Row {
             cells: vec![
                 workspace.name.clone(),
-                held.jobs.to_string(),
-                held.tasks.to_string(),
-                text::gpus(held.gpu_parts),
-                quota::cell(workspace.limit.as_ref(), Some(&held)),
+                usage.jobs.to_string(),
+                usage.tasks.to_string(),
+                text::gpus(usage.gpu_parts),
+                quota::cell(workspace.limit.as_ref(), Some(&usage)),
             ],
             value: to_value(json::Workspace::from(workspace)),
             name: workspace.name.clone(),
             tones: Vec::new(),
         }
     };
-    Listing { kind: "Workspace", columns, rows: workspaces.iter().map(row).collect() }
+    Listing { kind: "Workspace", columns, rows: workspaces.iter().map(to_row).collect() }
 }
 
-/// Pools as a list. If one of them is managed, the list has further columns.
+/// The listing of pools. It has additional columns if any pool is managed.
 pub fn pools(pools: &[v1::Pool]) -> Listing {
     let mut columns = vec![
         column("NAME"),
@@ -104,15 +106,16 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
         column("IMAGE").wide(),
         column("DESCRIPTION"),
     ];
-    let row = |pool: &v1::Pool| {
+    let to_row = |pool: &v1::Pool| {
         let settings = pool.settings.clone().unwrap_or_default();
-        let floor = pool.floor.as_ref();
+        // The resources that every node of the pool has at least.
+        let node_minimum = pool.floor.as_ref();
         Row {
             cells: vec![
                 pool.name.clone(),
                 pool.nodes.to_string(),
-                floor.map_or(NONE.into(), |floor| text::cpus(floor.cpu_milli)),
-                floor.map_or(NONE.into(), |floor| text::bytes(floor.memory_bytes)),
+                node_minimum.map_or(NONE.into(), |amounts| text::cpus(amounts.cpu_milli)),
+                node_minimum.map_or(NONE.into(), |amounts| text::bytes(amounts.memory_bytes)),
                 pool.floor_gpus.to_string(),
                 if settings.lease_ms == 0 {
                     NONE.into()
@@ -120,7 +123,7 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
                     text::duration(settings.lease_ms)
                 },
                 super::setup::cell(pool),
-                settings.image.clone().filter(|it| !it.is_empty()).unwrap_or(NONE.into()),
+                settings.image.clone().filter(|image| !image.is_empty()).unwrap_or(NONE.into()),
                 settings.description.clone(),
             ],
             value: to_value(json::Pool::from(pool)),
@@ -128,7 +131,7 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
             tones: Vec::new(),
         }
     };
-    let mut rows: Vec<Row> = pools.iter().map(row).collect();
+    let mut rows: Vec<Row> = pools.iter().map(to_row).collect();
     if pools.iter().any(|pool| pool.managed.is_some()) {
         columns.extend(managed_pool::TITLES.map(column));
         for (row, pool) in rows.iter_mut().zip(pools) {
@@ -138,17 +141,17 @@ pub fn pools(pools: &[v1::Pool]) -> Listing {
     Listing { kind: "Pool", columns, rows }
 }
 
-/// Volumes as a list.
+/// The listing of volumes.
 pub fn volumes(volumes: &[v1::Volume]) -> Listing {
-    let row = |volume: &v1::Volume| {
-        let value: Value = serde_json::from_str(&volume.definition).unwrap_or_default();
-        let text = |key: &str| value[key].as_str().unwrap_or(NONE).to_string();
-        let options = value["options"].as_object().into_iter().flatten();
-        let options =
-            options.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or("")));
-        let options: Vec<String> = options.collect();
-        let is = |key: &str| value[key].as_bool().unwrap_or(false);
-        let mode = match (is("read_only"), is("public")) {
+    let to_row = |volume: &v1::Volume| {
+        let definition: Value = serde_json::from_str(&volume.definition).unwrap_or_default();
+        let string_field = |key: &str| definition[key].as_str().unwrap_or(NONE).to_string();
+        let bool_field = |key: &str| definition[key].as_bool().unwrap_or(false);
+        let option_entries = definition["options"].as_object().into_iter().flatten();
+        let options: Vec<String> = option_entries
+            .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or("")))
+            .collect();
+        let access_mode = match (bool_field("read_only"), bool_field("public")) {
             (false, _) => "write",
             (true, false) => "read",
             (true, true) => "read, public",
@@ -156,11 +159,11 @@ pub fn volumes(volumes: &[v1::Volume]) -> Listing {
         Row {
             cells: vec![
                 volume.name.clone(),
-                text("kind"),
-                text("source"),
+                string_field("kind"),
+                string_field("source"),
                 if options.is_empty() { NONE.into() } else { options.join(",") },
-                text("secret"),
-                mode.into(),
+                string_field("secret"),
+                access_mode.into(),
             ],
             value: to_value(json::Volume::from(volume)),
             name: volume.name.clone(),
@@ -169,23 +172,24 @@ pub fn volumes(volumes: &[v1::Volume]) -> Listing {
     };
     let titles = ["NAME", "KIND", "SOURCE", "OPTIONS", "SECRET", "FOR"];
     let columns = titles.map(column).into();
-    Listing { kind: "Volume", columns, rows: volumes.iter().map(row).collect() }
+    Listing { kind: "Volume", columns, rows: volumes.iter().map(to_row).collect() }
 }
 
-/// Secrets as a list. There is no more to be known of them.
+/// The listing of secrets. The API never returns their values.
 pub fn secrets(secrets: &[v1::SecretInfo]) -> Listing {
-    let row = |secret: &v1::SecretInfo| Row {
+    let to_row = |secret: &v1::SecretInfo| Row {
         cells: vec![secret.name.clone(), secret.version.to_string(), secret.set_by.clone()],
         value: to_value(json::Secret::from(secret)),
         name: secret.name.clone(),
         tones: Vec::new(),
     };
     let columns = vec![column("NAME"), column("VERSION").right(), column("SET BY")];
-    Listing { kind: "Secret", columns, rows: secrets.iter().map(row).collect() }
+    Listing { kind: "Secret", columns, rows: secrets.iter().map(to_row).collect() }
 }
 
-/// Users as a list.
+/// The listing of users.
 pub fn users(users: &[v1::User]) -> Listing {
+    const STATE_COLUMN: usize = 3;
     let columns = vec![
         column("NAME"),
         column("ROLE"),
@@ -196,9 +200,9 @@ pub fn users(users: &[v1::User]) -> Listing {
         column("RUNNING").right().wide(),
         column("QUOTA").wide(),
     ];
-    let row = |user: &v1::User| {
+    let to_row = |user: &v1::User| {
         let grants: Vec<String> = user.grants.iter().map(grant).collect();
-        let held = user.held.unwrap_or_default();
+        let usage = user.held.unwrap_or_default();
         let state = if user.disabled { "disabled" } else { "enabled" };
         Row {
             cells: vec![
@@ -206,20 +210,20 @@ pub fn users(users: &[v1::User]) -> Listing {
                 if grants.is_empty() { NONE.into() } else { grants.join(" ") },
                 if user.unix_login.is_empty() { NONE.into() } else { user.unix_login.clone() },
                 state.into(),
-                held.jobs.to_string(),
-                text::gpus(held.gpu_parts),
-                held.tasks.to_string(),
-                quota::cell(user.limit.as_ref(), Some(&held)),
+                usage.jobs.to_string(),
+                text::gpus(usage.gpu_parts),
+                usage.tasks.to_string(),
+                quota::cell(user.limit.as_ref(), Some(&usage)),
             ],
             value: to_value(json::User::from(user)),
             name: user.name.clone(),
-            tones: vec![(3, if user.disabled { Tone::Bad } else { Tone::Plain })],
+            tones: vec![(STATE_COLUMN, if user.disabled { Tone::Bad } else { Tone::Plain })],
         }
     };
-    Listing { kind: "User", columns, rows: users.iter().map(row).collect() }
+    Listing { kind: "User", columns, rows: users.iter().map(to_row).collect() }
 }
 
-/// `admin`, or `user@team` for one workspace.
+/// Formats a role: `admin` if it is cluster-wide, or `user@team` if it is for one workspace.
 fn grant(grant: &v1::Grant) -> String {
     let role = text::role(grant.role).to_lowercase();
     match grant.workspace.as_str() {
@@ -228,16 +232,16 @@ fn grant(grant: &v1::Grant) -> String {
     }
 }
 
-/// Settings of the cluster.
+/// The listing of the cluster's settings.
 pub fn settings(settings: &[v1::Setting]) -> Listing {
-    let row = |setting: &v1::Setting| Row {
+    let to_row = |setting: &v1::Setting| Row {
         cells: vec![setting.name.clone(), setting.value.clone()],
         value: to_value(json::Setting::from(setting)),
         name: setting.name.clone(),
         tones: Vec::new(),
     };
     let columns = vec![column("NAME"), column("VALUE")];
-    Listing { kind: "Setting", columns, rows: settings.iter().map(row).collect() }
+    Listing { kind: "Setting", columns, rows: settings.iter().map(to_row).collect() }
 }
 
 /// A cluster in the user's contexts file.
@@ -245,13 +249,13 @@ pub fn settings(settings: &[v1::Setting]) -> Listing {
 pub struct ContextSummary<'a> {
     /// The name of the context.
     pub name: &'a str,
-    /// Whether it is used by default.
+    /// Whether commands use this context by default.
     pub current: bool,
-    /// `HOST:PORT` of its coordinators.
+    /// The addresses of the cluster's coordinators, as `HOST:PORT`.
     pub addresses: &'a [String],
 }
 
-/// The contexts of a user.
+/// The listing of a user's contexts. A `*` marks the current one.
 pub fn contexts(contexts: &[ContextSummary<'_>]) -> Listing {
     let rows = contexts.iter().map(|&ContextSummary { name, current, addresses }| Row {
         cells: vec![if current { "*" } else { "" }.into(), name.into(), addresses.join(",")],

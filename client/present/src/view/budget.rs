@@ -8,20 +8,22 @@ use crate::text::{self, NONE};
 use serde_json::Value;
 use yard_proto::v1::{self, BudgetLevel, BudgetPeriod};
 
-/// An alert that has waited this long for its webhook is reported, in milliseconds.
+/// An alert is reported as overdue once it has waited this long for delivery to its webhook.
 const OVERDUE_MS: u64 = 60_000;
-/// Less machine time without a price gets no warning.
+/// Machine time without a price causes a warning only if it exceeds this duration.
 const UNPRICED_MS_MIN: u64 = 10 * 60_000;
 
-/// Budgets as a list.
+/// The listing of budgets. Except in CSV, the last column is a bar that shows the spent fraction.
 pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
+    const STATE_COLUMN: usize = 5;
+    const BAR_COLUMN: usize = 10;
     let has_bar = format != Format::Csv;
     let mut columns = vec![column("SCOPE"), column("PERIOD")];
     columns.extend(["LIMIT", "SPENT", "USED"].map(|title| column(title).right()));
     columns.extend(["STATE", "RUNNING-JOBS"].map(column));
     columns.extend(["WARN-AT", "WEBHOOK", "RESETS"].map(|title| column(title).wide()));
     columns.extend(has_bar.then(|| column("")));
-    let row = |budget: &v1::Budget| {
+    let to_row = |budget: &v1::Budget| {
         let key = budget.key.clone().unwrap_or_default();
         let settings = budget.settings.clone().unwrap_or_default();
         let spent_micros = spent_micros(budget);
@@ -44,9 +46,14 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
             BudgetLevel::Warning => Tone::Busy,
             BudgetLevel::Exhausted => Tone::Bad,
         };
-        Row { cells, value: value(budget), name: scope(&key), tones: vec![(5, tone), (10, tone)] }
+        Row {
+            cells,
+            value: value(budget),
+            name: scope(&key),
+            tones: vec![(STATE_COLUMN, tone), (BAR_COLUMN, tone)],
+        }
     };
-    Listing { kind: "Budget", columns, rows: budgets.iter().map(row).collect() }
+    Listing { kind: "Budget", columns, rows: budgets.iter().map(to_row).collect() }
 }
 
 /// A budget as JSON.
@@ -54,7 +61,7 @@ pub fn value(budget: &v1::Budget) -> Value {
     to_value(json::Budget::from(budget))
 }
 
-/// `12.50 of 100.00 per day (12%)`.
+/// Summarizes the spending: `12.50 of 100.00 per day (12%)`.
 pub fn summary(budget: &v1::Budget) -> String {
     let period = budget.key.as_ref().map(v1::BudgetKey::period).unwrap_or_default();
     let spent_micros = spent_micros(budget);
@@ -67,7 +74,7 @@ pub fn summary(budget: &v1::Budget) -> String {
     )
 }
 
-/// What an operator has to know about a budget. Each finding is an alarm.
+/// The problems of a budget that need an operator's attention. Each finding is an alarm.
 pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
     let key = budget.key.clone().unwrap_or_default();
     let mut findings = Vec::new();
@@ -80,9 +87,10 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
         BudgetLevel::Exhausted => findings.push(finding(exhausted(budget), raise_hint(&key))),
     }
     let v1::MachineTime { unpriced_ms, total_ms, .. } = budget.spent.unwrap_or_default();
-    // The time before a pool got its price should not be an alarm for the rest of the month.
-    let is_significant = unpriced_ms > UNPRICED_MS_MIN.max(total_ms / 100);
-    if is_significant && !key.pool.is_empty() {
+    // VMs often run briefly before their pool gets a price. That should not raise an alarm for the
+    // rest of the month, so the unpriced time must also exceed 1% of the total.
+    let has_significant_unpriced_time = unpriced_ms > UNPRICED_MS_MIN.max(total_ms / 100);
+    if has_significant_unpriced_time && !key.pool.is_empty() {
         findings.push(finding(
             format!("{} omits {} of VMs without a price", name(&key), text::duration(unpriced_ms)),
             format!(
@@ -92,18 +100,20 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
             ),
         ));
     }
-    let is_overdue = budget.undelivered_wall_ms.is_some_and(|ms| ms + OVERDUE_MS < now_wall_ms);
+    let is_overdue = budget
+        .undelivered_wall_ms
+        .is_some_and(|queued_wall_ms| queued_wall_ms + OVERDUE_MS < now_wall_ms);
     if is_overdue || !budget.delivery_failure.is_empty() {
-        let why = if is_overdue { "it is still waiting" } else { &budget.delivery_failure };
+        let reason = if is_overdue { "it is still waiting" } else { &budget.delivery_failure };
         findings.push(finding(
-            format!("an alert about {} was not delivered: {why}", name(&key)),
+            format!("an alert about {} was not delivered: {reason}", name(&key)),
             "check that `yard portal` runs and is up to date, and see its log",
         ));
     }
     findings
 }
 
-/// That a budget is exhausted, and what follows from that.
+/// The message that a budget is exhausted, with the consequences.
 pub fn exhausted(budget: &v1::Budget) -> String {
     format!(
         "{} ({}) is exhausted, so no VM is ordered and no job starts on a paid VM until {}",
@@ -113,12 +123,12 @@ pub fn exhausted(budget: &v1::Budget) -> String {
     )
 }
 
-/// How to get VMs despite an exhausted budget.
+/// The hint on how to raise the limit of an exhausted budget.
 pub fn raise_hint(key: &v1::BudgetKey) -> String {
     format!("an operator can raise the limit with `{}`", raise(key))
 }
 
-/// The text of an event or a webhook about a budget that has reached another level.
+/// The text of the event or webhook alert for a budget whose level has changed.
 pub fn change(change: &v1::BudgetChanged) -> String {
     let state = match change.level() {
         BudgetLevel::Ok | BudgetLevel::Unspecified => "is below its warning threshold",
@@ -138,13 +148,13 @@ pub fn change_value(change: &v1::BudgetChanged) -> Value {
     to_value(json::BudgetChange::from(change))
 }
 
-/// `the daily budget of pool gpu`.
+/// Names a budget: `the daily budget of pool gpu`.
 pub fn name(key: &v1::BudgetKey) -> String {
     let adjective = if key.period() == BudgetPeriod::Day { "daily" } else { "monthly" };
     format!("the {adjective} budget of {}", scope(key))
 }
 
-/// `pool gpu`, or `workspace vision`.
+/// Names the scope of a budget: `pool gpu`, or `workspace vision`.
 pub fn scope(key: &v1::BudgetKey) -> String {
     if key.pool.is_empty() {
         format!("workspace {}", key.workspace)
@@ -169,7 +179,8 @@ fn limit_micros(budget: &v1::Budget) -> u64 {
     budget.settings.as_ref().map_or(0, |settings| settings.limit_micros)
 }
 
-/// Rounded down, so that 100% means exhausted. A limit of 0 always is.
+/// The spent percentage of a limit, rounded down so that 100% means exhausted. A limit of 0 is
+/// always exhausted.
 fn percent(spent_micros: u64, limit_micros: u64) -> u128 {
     (u128::from(spent_micros) * 100).checked_div(limit_micros.into()).unwrap_or(100)
 }

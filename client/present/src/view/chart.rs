@@ -6,98 +6,132 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use yard_proto::v1::{MetricPoint, MetricSeries};
 
-/// The ANSI colors of the tasks in one chart. It shows no more tasks than that.
+/// The ANSI color codes of the tasks' curves. A chart shows at most one task per color.
 pub const COLORS: [u8; 6] = [36, 33, 35, 32, 34, 31];
+/// The width of the y-axis labels, in characters.
 const LABEL_COLUMNS: usize = 10;
+/// The width of the y-axis and the margins, in characters.
+const AXIS_WIDTH: usize = 3;
+/// The code point of the Braille character without dots. Each dot adds a bit to it.
+const BRAILLE_BLANK: u32 = 0x2800;
+const DOT_COLUMNS_PER_CELL: usize = 2;
+const DOT_ROWS_PER_CELL: usize = 4;
 /// The bit of each dot in a Braille character, by column and row.
-const DOTS: [[u8; 4]; 2] = [[0x01, 0x02, 0x04, 0x40], [0x08, 0x10, 0x20, 0x80]];
+const DOT_BITS: [[u8; DOT_ROWS_PER_CELL]; DOT_COLUMNS_PER_CELL] =
+    [[0x01, 0x02, 0x04, 0x40], [0x08, 0x10, 0x20, 0x80]];
 
 /// The size of one chart, in characters.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
-    /// Including the labels.
+    /// The width, including the y-axis labels.
     pub columns: usize,
-    /// Without the title and the axis.
+    /// The height, without the title and the x-axis.
     pub rows: usize,
 }
 
-/// The points of each task.
+/// The points of one metric, by task index.
 type Curves = BTreeMap<u32, Vec<MetricPoint>>;
 
-/// A chart per metric, with a curve per task.
+/// Renders a chart per metric, with a curve per task.
 #[must_use]
-pub fn render(series: &[MetricSeries], size: Size) -> String {
-    let mut metrics: BTreeMap<&str, Curves> = BTreeMap::new();
-    for one in series {
-        metrics.entry(&one.name).or_default().entry(one.task).or_default().extend(&one.points);
+pub fn render(all_series: &[MetricSeries], size: Size) -> String {
+    let mut curves_by_metric: BTreeMap<&str, Curves> = BTreeMap::new();
+    for series in all_series {
+        let curves = curves_by_metric.entry(&series.name).or_default();
+        curves.entry(series.task).or_default().extend(&series.points);
     }
-    metrics.iter().map(|(name, curves)| chart(name, curves, size)).collect::<Vec<_>>().join("\n")
+    let charts = curves_by_metric.iter().map(|(name, curves)| render_chart(name, curves, size));
+    charts.collect::<Vec<_>>().join("\n")
 }
 
-fn chart(name: &str, curves: &Curves, size: Size) -> String {
-    let is_system = name.starts_with("system/");
-    let label = |value: f64| {
-        if is_system && name.ends_with("_bytes") {
-            text::bytes(value as u64)
-        } else {
-            number(value)
-        }
-    };
-    let mut out = format!("\x1b[1m{}\x1b[0m", harmless(name));
-    for ((task, points), color) in curves.iter().zip(COLORS) {
-        let Some(last) = points.last() else { continue };
-        let of = if curves.len() > 1 { format!("[{task}]") } else { "last".into() };
-        let _ = write!(out, "  \x1b[{color}m{of} {}\x1b[0m", label(last.value));
-        if let Some(bad) = points.iter().find(|point| !point.value.is_finite()) {
-            let _ = write!(out, " \x1b[31m({} at step {})\x1b[0m", number(bad.value), bad.step);
-        }
-    }
-    out.push('\n');
-    let points = || curves.values().flatten();
-    let values = || points().map(|point| point.value).filter(|value| value.is_finite());
-    let range = values().reduce(f64::min).zip(values().reduce(f64::max));
-    let steps = points().map(|it| it.step).min().zip(points().map(|it| it.step).max());
-    let (Some((low, high)), Some((first, last))) =
-        (range, steps.filter(|(first, last)| first < last))
-    else {
+/// Renders one metric. Without a finite value or two distinct steps, only the title is rendered.
+fn render_chart(name: &str, curves: &Curves, size: Size) -> String {
+    let mut out = title_line(name, curves);
+    let all_points = || curves.values().flatten();
+    let finite_values = || all_points().map(|point| point.value).filter(|value| value.is_finite());
+    let steps = || all_points().map(|point| point.step);
+    let value_range = finite_values().reduce(f64::min).zip(finite_values().reduce(f64::max));
+    let step_range = steps().min().zip(steps().max()).filter(|(first, last)| first < last);
+    let (Some((low, high)), Some((first_step, last_step))) = (value_range, step_range) else {
         return out;
     };
-    let columns = size.columns.saturating_sub(LABEL_COLUMNS + 3).clamp(10, 200);
+    let columns = size.columns.saturating_sub(LABEL_COLUMNS + AXIS_WIDTH).clamp(10, 200);
     let rows = size.rows.max(2);
-    let place = |point: &MetricPoint| {
-        let x = (point.step - first) as f64 / (last - first) as f64;
-        // Halved, so that the difference of any two values is finite.
-        let y = if low < high {
+    let x_max = (DOT_COLUMNS_PER_CELL * columns - 1) as f64;
+    let y_max = (DOT_ROWS_PER_CELL * rows - 1) as f64;
+    let dot_position = |point: &MetricPoint| {
+        let x_fraction = (point.step - first_step) as f64 / (last_step - first_step) as f64;
+        // The values are halved, so that their differences cannot overflow to infinity.
+        let y_fraction = if low < high {
             (high / 2.0 - point.value / 2.0) / (high / 2.0 - low / 2.0)
         } else {
             0.5
         };
-        point.value.is_finite().then_some([x * (2 * columns - 1) as f64, y * (4 * rows - 1) as f64])
+        point.value.is_finite().then_some([x_fraction * x_max, y_fraction * y_max])
     };
     let mut cells = vec![vec![Cell::default(); columns]; rows];
     for (points, color) in curves.values().zip(COLORS) {
-        draw(&mut cells, points.iter().map(place), color);
+        draw(&mut cells, points.iter().map(dot_position), color);
     }
-    // The ends of a narrow range need more digits.
-    let is_narrow = !is_system && low < high && label(low) == label(high);
-    let label = |value| if is_narrow { format!("{:?}", value as f32) } else { label(value) };
-    for (at, row) in cells.iter().enumerate() {
-        let value = [(0, high), (rows - 1, low)].into_iter().find(|(row, _)| *row == at);
-        let (text, axis) = value.map_or((String::new(), '│'), |(_, value)| (label(value), '┤'));
-        let line: String = row.iter().map(Cell::render).collect();
-        let _ = writeln!(out, "{text:>LABEL_COLUMNS$} {axis}{}", line.trim_end());
-    }
-    let (from, to) = if is_system {
-        ("0s".into(), text::duration((last - first).saturating_mul(1_000)))
-    } else {
-        (format!("step {first}"), last.to_string())
+    // If the range is so narrow that both labels would be equal, they need more digits.
+    let needs_more_digits = !is_system_metric(name)
+        && low < high
+        && format_value(name, low) == format_value(name, high);
+    let axis_label = |value: f64| {
+        if needs_more_digits { format!("{:?}", value as f32) } else { format_value(name, value) }
     };
-    let width = columns.saturating_sub(from.len() + 1);
+    for (row_index, row) in cells.iter().enumerate() {
+        let (label, axis) = if row_index == 0 {
+            (axis_label(high), '┤')
+        } else if row_index == rows - 1 {
+            (axis_label(low), '┤')
+        } else {
+            (String::new(), '│')
+        };
+        let line: String = row.iter().map(Cell::render).collect();
+        let _ = writeln!(out, "{label:>LABEL_COLUMNS$} {axis}{}", line.trim_end());
+    }
+    let (start_label, end_label) = if is_system_metric(name) {
+        ("0s".into(), text::duration((last_step - first_step).saturating_mul(1_000)))
+    } else {
+        (format!("step {first_step}"), last_step.to_string())
+    };
+    let end_label_width = columns.saturating_sub(start_label.len() + 1);
     let _ = writeln!(out, "{:LABEL_COLUMNS$} └{}", "", "─".repeat(columns));
-    let _ = writeln!(out, "{:LABEL_COLUMNS$}  {from} {to:>width$}", "");
+    let _ = writeln!(out, "{:LABEL_COLUMNS$}  {start_label} {end_label:>end_label_width$}", "");
     out
 }
 
+/// The metric's name, followed by each task's last value and its first non-finite value, if any.
+fn title_line(name: &str, curves: &Curves) -> String {
+    let mut out = format!("\x1b[1m{}\x1b[0m", harmless(name));
+    for ((task, points), color) in curves.iter().zip(COLORS) {
+        let Some(last_point) = points.last() else { continue };
+        let legend = if curves.len() > 1 { format!("[{task}]") } else { "last".into() };
+        let _ =
+            write!(out, "  \x1b[{color}m{legend} {}\x1b[0m", format_value(name, last_point.value));
+        if let Some(point) = points.iter().find(|point| !point.value.is_finite()) {
+            let _ = write!(out, " \x1b[31m({} at step {})\x1b[0m", number(point.value), point.step);
+        }
+    }
+    out.push('\n');
+    out
+}
+
+/// Whether the metric measures resource use. The steps of such a metric are seconds.
+fn is_system_metric(name: &str) -> bool {
+    name.starts_with("system/")
+}
+
+fn format_value(metric_name: &str, value: f64) -> String {
+    if is_system_metric(metric_name) && metric_name.ends_with("_bytes") {
+        text::bytes(value as u64)
+    } else {
+        number(value)
+    }
+}
+
+/// One character of the plot area.
 #[derive(Clone, Copy, Default)]
 struct Cell {
     dots: u8,
@@ -106,23 +140,30 @@ struct Cell {
 
 impl Cell {
     fn render(&self) -> String {
-        let dots = char::from_u32(0x2800 + u32::from(self.dots)).filter(|_| self.dots > 0);
-        dots.map_or(" ".into(), |dots| format!("\x1b[{}m{dots}\x1b[0m", self.color))
+        let braille =
+            char::from_u32(BRAILLE_BLANK + u32::from(self.dots)).filter(|_| self.dots > 0);
+        braille.map_or(" ".into(), |braille| format!("\x1b[{}m{braille}\x1b[0m", self.color))
     }
 }
 
-/// Connects consecutive dots. A missing one leaves a gap.
+/// Connects consecutive `[x, y]` dot positions with lines. A `None` leaves a gap.
 fn draw(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2]>>, color: u8) {
-    let mut previous = None;
+    let mut previous_dot = None;
     for dot in dots {
-        let (from, Some(to)) = (std::mem::replace(&mut previous, dot), dot) else { continue };
-        let from = from.unwrap_or(to);
-        let count = (to[0] - from[0]).abs().max((to[1] - from[1]).abs()).ceil().max(1.0);
-        for at in 1..=count as u32 {
-            let [x, y] = [0, 1]
-                .map(|i| (from[i] + (to[i] - from[i]) * f64::from(at) / count).round() as usize);
-            if let Some(cell) = cells.get_mut(y / 4).and_then(|row| row.get_mut(x / 2)) {
-                *cell = Cell { dots: cell.dots | DOTS[x % 2][y % 4], color };
+        let segment_start = std::mem::replace(&mut previous_dot, dot);
+        let Some([end_x, end_y]) = dot else { continue };
+        let [start_x, start_y] = segment_start.unwrap_or([end_x, end_y]);
+        let dot_count = (end_x - start_x).abs().max((end_y - start_y).abs()).ceil().max(1.0);
+        for dot_number in 1..=dot_count as u32 {
+            let interpolate = |start: f64, end: f64| {
+                (start + (end - start) * f64::from(dot_number) / dot_count).round() as usize
+            };
+            let x = interpolate(start_x, end_x);
+            let y = interpolate(start_y, end_y);
+            let row = cells.get_mut(y / DOT_ROWS_PER_CELL);
+            if let Some(cell) = row.and_then(|row| row.get_mut(x / DOT_COLUMNS_PER_CELL)) {
+                let dot_bit = DOT_BITS[x % DOT_COLUMNS_PER_CELL][y % DOT_ROWS_PER_CELL];
+                *cell = Cell { dots: cell.dots | dot_bit, color };
             }
         }
     }
@@ -132,6 +173,7 @@ fn draw(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2]>>, c
 mod tests {
     use super::*;
 
+    /// Renders the smallest possible chart of `values`, without colors.
     fn plain(values: &[f64]) -> String {
         let point =
             |(step, value): (u64, &f64)| MetricPoint { step, value: *value, ..Default::default() };
@@ -146,14 +188,17 @@ mod tests {
 
     #[test]
     fn a_value_that_is_not_finite_is_named_and_leaves_a_gap() {
-        let lines = [
+        let expected_lines = [
             "loss  last 1 (NaN at step 2)",
             "         2 ┤⠉⠉⠉",
             "         1 ┤       ⣀⣀⣀",
             "           └──────────",
             "            step 0   4",
         ];
-        assert_eq!(plain(&[2.0, 2.0, f64::NAN, 1.0, 1.0]).lines().collect::<Vec<_>>(), lines);
+        assert_eq!(
+            plain(&[2.0, 2.0, f64::NAN, 1.0, 1.0]).lines().collect::<Vec<_>>(),
+            expected_lines
+        );
     }
 
     #[test]

@@ -1,15 +1,17 @@
-//! The last checkpoint of a task.
+//! Describes the last checkpoint of a task.
 
 use crate::text;
 use yard_proto::v1;
 
-/// For people: how far, how old, and where.
-pub(crate) fn line(last: &v1::Checkpoint, names_task: bool, now: &v1::Stamp) -> String {
-    let at_ms = last.reported.map_or(now.cluster_ms, |at| at.cluster_ms);
-    let age = text::duration(now.cluster_ms.saturating_sub(at_ms));
-    let task = if names_task { format!("task {}, ", last.task_index) } else { String::new() };
-    let step = last.step;
-    let attempt = last.attempt;
-    let uri = text::harmless(&last.uri);
-    format!("step {step}, {age} ago ({task}attempt {attempt}): {uri}")
+/// Describes a checkpoint in one line: its step, age, attempt and URI, and optionally its task
+/// index.
+pub(crate) fn line(checkpoint: &v1::Checkpoint, should_show_task: bool, now: &v1::Stamp) -> String {
+    let reported_at_ms = checkpoint.reported.map_or(now.cluster_ms, |stamp| stamp.cluster_ms);
+    let age = text::duration(now.cluster_ms.saturating_sub(reported_at_ms));
+    let task_prefix =
+        if should_show_task { format!("task {}, ", checkpoint.task_index) } else { String::new() };
+    let step = checkpoint.step;
+    let attempt = checkpoint.attempt;
+    let uri = text::harmless(&checkpoint.uri);
+    format!("step {step}, {age} ago ({task_prefix}attempt {attempt}): {uri}")
 }

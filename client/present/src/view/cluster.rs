@@ -1,4 +1,4 @@
-//! The cluster as a whole, and its members.
+//! The status of the cluster and of its coordinators, which the API calls members.
 
 use super::{facts, replication};
 use crate::json::{self, to_value};
@@ -7,18 +7,18 @@ use crate::text;
 use yard_common::ErrorCode;
 use yard_proto::v1;
 
-/// The alarm of a cluster that has no quorum.
+/// The alarm that the cluster has no quorum, if it is raised.
 #[must_use]
 pub fn quorum_alarm(status: &v1::StatusResponse) -> Option<&v1::Alarm> {
     let code = ErrorCode::NoQuorum.to_string();
     status.alarms.iter().find(|alarm| alarm.code == code)
 }
 
-/// The cluster: one row, whose text lists the members.
+/// The cluster's status. Its text includes the table of coordinators, the alarms and notes.
 pub fn cluster(status: &v1::StatusResponse) -> Item {
     let id = id(status);
     let has_quorum = quorum_alarm(status).is_none();
-    let stale = if has_quorum { "" } else { " (last known)" };
+    let stale_suffix = if has_quorum { "" } else { " (last known)" };
     let leader = match &status.leader {
         Some(leader) => format!("member {} (term {})", leader.member_id, leader.term),
         None if !has_quorum => "none: no quorum".into(),
@@ -29,22 +29,24 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
         ("cluster", id.clone()),
         ("leader", leader),
         ("log", format!("{} applied, {} committed", status.applied_index, status.committed_index)),
-        ("nodes", format!("{} up of {}{stale}", counts.nodes_up, counts.nodes)),
-        ("gpus", format!("{} free of {}{stale}", counts.gpus_free, counts.gpus)),
-        ("jobs", format!("{} live of {} known{stale}", counts.jobs_live, counts.jobs)),
+        ("nodes", format!("{} up of {}{stale_suffix}", counts.nodes_up, counts.nodes)),
+        ("gpus", format!("{} free of {}{stale_suffix}", counts.gpus_free, counts.gpus)),
+        ("jobs", format!("{} live of {} known{stale_suffix}", counts.jobs_live, counts.jobs)),
         ("version", format!("{}, feature level {}", status.version, status.feature_level)),
         ("life", life(status.incarnation)),
     ]);
     out.push('\n');
-    let now = status.now.as_ref().map_or(0, |now| now.wall_ms);
-    let members = members(&status.members, now);
-    out.push_str(&members.render(Format::Table));
+    let now_wall_ms = status.now.as_ref().map_or(0, |now| now.wall_ms);
+    let member_listing = members(&status.members, now_wall_ms);
+    out.push_str(&member_listing.render(Format::Table));
     for alarm in &status.alarms {
         let code = &alarm.code;
-        let member = alarm.member_id;
+        let member_id = alarm.member_id;
         let message = &alarm.message;
-        let member = if member == 0 { String::new() } else { format!("member {member}: ") };
-        out.push_str(&format!("alarm[{code}]: {member}{message}\n"));
+        // An alarm of the whole cluster has the id 0.
+        let member_prefix =
+            if member_id == 0 { String::new() } else { format!("member {member_id}: ") };
+        out.push_str(&format!("alarm[{code}]: {member_prefix}{message}\n"));
     }
     for note in notes(status) {
         out.push_str(&format!("note: {note}\n"));
@@ -53,25 +55,31 @@ pub fn cluster(status: &v1::StatusResponse) -> Item {
     Item::new("Cluster", id, value, out)
 }
 
-/// The same with the replication of stored data. None: it is unknown.
+/// Like [`cluster`], and adds the replication of stored data. `replication_status` is `None` if it
+/// is unknown.
 pub fn cluster_with_data(
     status: &v1::StatusResponse,
-    data: Option<&v1::ReplicationStatusResponse>,
+    replication_status: Option<&v1::ReplicationStatusResponse>,
 ) -> Item {
     let mut item = cluster(status);
     item.row.value = to_value(json::ClusterWithReplication {
         cluster: status.into(),
-        replication: data.map(|data| json::Replication::new(data, &status.members)),
+        replication: replication_status
+            .map(|response| json::Replication::new(response, &status.members)),
     });
-    item.text.extend(data.map(|data| replication::lines(data, &status.members)));
+    item.text
+        .extend(replication_status.map(|response| replication::lines(response, &status.members)));
     item
 }
 
-/// Which life of the cluster this is, if it is not the first: the second of its restore.
+/// Describes the incarnation of a restored cluster, whose number is the Unix time of the restore in
+/// seconds. Empty for a cluster that was never restored.
 fn life(incarnation: u32) -> String {
     match incarnation {
         0 | 1 => String::new(),
-        second => format!("{second}, restored {}", text::moment(u64::from(second) * 1_000)),
+        unix_seconds => {
+            format!("{unix_seconds}, restored {}", text::moment(u64::from(unix_seconds) * 1_000))
+        }
     }
 }
 
@@ -88,86 +96,99 @@ fn columns() -> Vec<Column> {
     ]
 }
 
-/// The members, as of a time.
+/// The listing of coordinators. `now_wall_ms` is used for their certificates' remaining lifetime.
 pub fn members(members: &[v1::Member], now_wall_ms: u64) -> Listing {
     let rows = members.iter().map(|member| row(member, now_wall_ms));
     Listing { kind: "Member", columns: columns(), rows: rows.collect() }
 }
 
 fn row(member: &v1::Member, now_wall_ms: u64) -> Row {
-    let known = |text: Option<String>| text.unwrap_or_else(|| "-".into());
-    let left = |ends: u64| text::duration(ends.saturating_sub(now_wall_ms));
-    let away = !member.unreachable.is_empty();
-    let role = match (member.leaves, away) {
-        (true, _) => "leaving".into(),
-        (false, true) => format!("{} (away)", text::member_role(member.role)),
-        (false, false) => text::member_role(member.role),
+    const ROLE_COLUMN: usize = 1;
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+    let time_until =
+        |expires_wall_ms: u64| text::duration(expires_wall_ms.saturating_sub(now_wall_ms));
+    let is_unreachable = !member.unreachable.is_empty();
+    let role = if member.leaves {
+        "leaving".into()
+    } else if is_unreachable {
+        format!("{} (away)", text::member_role(member.role))
+    } else {
+        text::member_role(member.role)
     };
     Row {
         cells: vec![
             member.id.to_string(),
             role,
             member.address.clone(),
-            known(member.lag_entries.map(|lag| lag.to_string())),
-            known(member.flush_p99_us.map(millis)),
-            known(member.certificate_expires_wall_ms.map(left)),
+            or_dash(member.lag_entries.map(|lag| lag.to_string())),
+            or_dash(member.flush_p99_us.map(millis)),
+            or_dash(member.certificate_expires_wall_ms.map(time_until)),
             member.version.clone(),
-            known(member.feature_level_max.map(levels)),
+            or_dash(member.feature_level_max.map(levels)),
         ],
         value: to_value(json::Coordinator::from(member)),
         name: member.id.to_string(),
-        tones: vec![(1, if away || member.leaves { Tone::Bad } else { Tone::Plain })],
+        tones: vec![(
+            ROLE_COLUMN,
+            if is_unreachable || member.leaves { Tone::Bad } else { Tone::Plain },
+        )],
     }
 }
 
-/// Microseconds, as milliseconds for people.
-fn millis(us: u64) -> String {
-    match us {
-        0..10_000 => format!("{}.{} ms", us / 1_000, us % 1_000 / 100),
-        _ => format!("{} ms", us / 1_000),
+/// Formats microseconds as milliseconds, with one decimal place below 10 ms.
+fn millis(duration_us: u64) -> String {
+    match duration_us {
+        0..10_000 => format!("{}.{} ms", duration_us / 1_000, duration_us % 1_000 / 100),
+        _ => format!("{} ms", duration_us / 1_000),
     }
 }
 
-/// The feature levels that a program understands, of which this is the highest.
-fn levels(max: u32) -> String {
-    if max == 0 { "0".into() } else { format!("0-{max}") }
+/// Formats the range of feature levels that a coordinator supports.
+fn levels(level_max: u32) -> String {
+    if level_max == 0 { "0".into() } else { format!("0-{level_max}") }
 }
 
-/// The highest feature level that all coordinators support, of those that responded and stay.
+/// The highest feature level that all coordinators support, ignoring those that did not respond or
+/// are being removed.
 #[must_use]
 pub fn highest_level(status: &v1::StatusResponse) -> u32 {
     let members = status.members.iter().filter(|member| !member.leaves);
     members.filter_map(|member| member.feature_level_max).min().unwrap_or(status.feature_level)
 }
 
-/// Whether the feature level can be raised, and who is in the way if only some understand more.
+/// A note that the feature level can be raised. If only some coordinators support the next level,
+/// the note lists the others.
 fn level_note(status: &v1::StatusResponse) -> Option<String> {
-    let members = || status.members.iter().filter(|member| !member.leaves);
-    let next = status.feature_level + 1;
-    let knows = |member: &v1::Member| member.feature_level_max.is_some_and(|max| max >= next);
-    // Who was not asked, or does not answer, says nothing.
-    let reachable = || members().filter(|member| member.unreachable.is_empty());
-    let old: Vec<&v1::Member> = reachable().filter(|member| !knows(member)).collect();
-    if old.len() == reachable().count() || old.is_empty() && reachable().count() < members().count()
-    {
+    let staying_members = || status.members.iter().filter(|member| !member.leaves);
+    let next_level = status.feature_level + 1;
+    let supports_next_level = |member: &v1::Member| {
+        member.feature_level_max.is_some_and(|level_max| level_max >= next_level)
+    };
+    let reachable_members = || staying_members().filter(|member| member.unreachable.is_empty());
+    let outdated_members: Vec<&v1::Member> =
+        reachable_members().filter(|member| !supports_next_level(member)).collect();
+    let are_all_outdated = outdated_members.len() == reachable_members().count();
+    // An unreachable coordinator's levels are unknown, so the note cannot claim that all are ready.
+    let has_unreachable_member = reachable_members().count() < staying_members().count();
+    if are_all_outdated || (outdated_members.is_empty() && has_unreachable_member) {
         return None;
     }
-    if old.is_empty() {
+    if outdated_members.is_empty() {
         return Some(format!(
             "all coordinators support feature level {}: enable it with `yard cluster \
              raise-level`; this cannot be undone",
             highest_level(status)
         ));
     }
-    let ids: Vec<String> = old.iter().map(|member| member.id.to_string()).collect();
-    let list = ids.join(", ");
+    let ids: Vec<String> = outdated_members.iter().map(|member| member.id.to_string()).collect();
+    let id_list = ids.join(", ");
     Some(format!(
-        "the feature level stays at {} until these coordinators support {next}: {list}",
+        "the feature level stays at {} until these coordinators support {next_level}: {id_list}",
         status.feature_level
     ))
 }
 
-/// What an operator should know, and cannot read off a row.
+/// Notes for operators on the feature level, unreachable coordinators, voters and learners.
 fn notes(status: &v1::StatusResponse) -> Vec<String> {
     let mut notes = Vec::new();
     notes.extend(level_note(status));
@@ -176,15 +197,16 @@ fn notes(status: &v1::StatusResponse) -> Vec<String> {
             notes.push(format!("coordinator {} is unreachable: {}", member.id, member.unreachable));
         }
     }
-    let votes = |member: &&v1::Member| {
+    let is_voter = |member: &&v1::Member| {
         matches!(member.role(), v1::MemberRole::Leader | v1::MemberRole::Follower)
     };
-    let voters = status.members.iter().filter(votes).count();
+    let voters = status.members.iter().filter(is_voter).count();
     let learners = status.members.len() - voters;
     if voters > 0 && voters.is_multiple_of(2) {
-        let fewer = (voters - 1) / 2;
+        let tolerated_losses = (voters - 1) / 2;
         notes.push(format!(
-            "{voters} voters tolerate the loss of {fewer}, the same as {}; use an odd number",
+            "{voters} voters tolerate the loss of {tolerated_losses}, the same as {}; use an odd \
+             number",
             voters - 1
         ));
     } else if learners > 0 {
@@ -223,14 +245,14 @@ mod tests {
         let Item { row, text, .. } = cluster(&status);
         assert!(text.contains("leader   none: an election is in progress"), "{text}");
         assert!(text.contains("Follower  10.0.0.1:7100"), "{text}");
-        assert!(!text.contains("LOG"), "nobody tells how far the log of a member is: {text}");
+        assert!(!text.contains("LOG"), "the table has no LOG column: {text}");
         assert_eq!(row.value["leader"], Value::Null);
         assert_eq!(row.name, "ab".repeat(16));
     }
 
     #[test]
     fn members_show_how_they_are() {
-        let well = v1::Member {
+        let healthy_member = v1::Member {
             id: 1,
             address: "a:7100".into(),
             role: v1::MemberRole::Leader.into(),
@@ -242,7 +264,7 @@ mod tests {
             feature_level_max: Some(0),
             ..v1::Member::default()
         };
-        let away = v1::Member {
+        let unreachable_member = v1::Member {
             id: 2,
             address: "b:7100".into(),
             role: v1::MemberRole::Follower.into(),
@@ -251,11 +273,14 @@ mod tests {
             flush_p99_us: None,
             ..v1::Member::default()
         };
-        let listing = members(&[well.clone(), away.clone()], 0);
+        let listing = members(&[healthy_member.clone(), unreachable_member.clone()], 0);
         let text = listing.render(Format::Csv);
         assert_eq!(text.lines().nth(1), Some("1,Leader,a:7100,0,2.3 ms,1d,0.1.0,0"));
         assert_eq!(text.lines().nth(2), Some("2,Follower (away),b:7100,12,-,-,,-"));
-        let status = v1::StatusResponse { members: vec![well, away], ..Default::default() };
+        let status = v1::StatusResponse {
+            members: vec![healthy_member, unreachable_member],
+            ..Default::default()
+        };
         let Item { row, text, .. } = cluster(&status);
         assert_eq!(row.value["members"][1]["reachable"], false);
         assert!(text.contains("note: coordinator 2 is unreachable: refused"), "{text}");
@@ -264,19 +289,19 @@ mod tests {
 
     #[test]
     fn the_level_can_be_raised_once_all_understand_more() {
-        let note = |levels: &[Option<u32>]| {
-            let member = |(id, max): (u64, &Option<u32>)| v1::Member {
+        let note_for = |highest_levels: &[Option<u32>]| {
+            let member = |(id, level_max): (u64, &Option<u32>)| v1::Member {
                 id,
-                feature_level_max: *max,
+                feature_level_max: *level_max,
                 ..v1::Member::default()
             };
-            let members = (1..).zip(levels).map(member).collect();
+            let members = (1..).zip(highest_levels).map(member).collect();
             level_note(&v1::StatusResponse { members, ..Default::default() })
         };
-        assert_eq!(note(&[Some(0), Some(0), None]), None);
-        let mixed = note(&[Some(1), Some(0), None]).unwrap();
-        assert!(mixed.ends_with("until these coordinators support 1: 2, 3"), "{mixed}");
-        let all = note(&[Some(1), Some(1)]).unwrap();
-        assert!(all.contains("`yard cluster raise-level`"), "{all}");
+        assert_eq!(note_for(&[Some(0), Some(0), None]), None);
+        let mixed_note = note_for(&[Some(1), Some(0), None]).unwrap();
+        assert!(mixed_note.ends_with("until these coordinators support 1: 2, 3"), "{mixed_note}");
+        let ready_note = note_for(&[Some(1), Some(1)]).unwrap();
+        assert!(ready_note.contains("`yard cluster raise-level`"), "{ready_note}");
     }
 }

@@ -7,32 +7,36 @@ use yard_common::gpu::GPU_PARTS;
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
 
-/// The most node names in one list.
+/// The maximum number of node names in one list.
 const NODE_NAMES_MAX: usize = 16;
 
 /// The text of a constraint that a client received, at cluster time `now_ms`.
 ///
-/// The coordinator's text is preferred, because it may include details that the message lacks.
-/// Node counts and queue positions are complete, so they read the same with every coordinator.
+/// The coordinator's text is preferred, because it may include details that the structured fields
+/// lack. Node counts and queue positions need no such details, so the client words them itself, and
+/// their text does not depend on the coordinator's version.
 pub fn text(constraint: &v1::Constraint, now_ms: u64) -> String {
     match &constraint.what {
-        Some(what @ What::Nodes(list)) if !list.groups.is_empty() => describe(what, now_ms),
-        Some(what @ What::Position(_)) => describe(what, now_ms),
+        Some(kind @ What::Nodes(group_list)) if !group_list.groups.is_empty() => {
+            describe(kind, now_ms)
+        }
+        Some(kind @ What::Position(_)) => describe(kind, now_ms),
         _ if !constraint.text.is_empty() => constraint.text.clone(),
-        Some(what) => describe(what, now_ms),
+        Some(kind) => describe(kind, now_ms),
         None => "a constraint unknown to this version".into(),
     }
 }
 
 /// Describes a constraint in one or more lines, with times relative to cluster time `now_ms`.
-pub fn describe(what: &What, now_ms: u64) -> String {
-    match what {
+pub fn describe(constraint: &What, now_ms: u64) -> String {
+    match constraint {
         What::Held(reason) => format!("held: {reason}"),
         What::Suspended(reason) => format!("suspended: {reason}"),
-        What::Dependency(ids) => {
-            let visible = ids.job_ids.iter().map(u64::to_string).collect();
-            let hidden = v1::HiddenJobs { jobs: ids.hidden, ..v1::HiddenJobs::default() };
-            format!("waits for {}", jobs(visible, Some(hidden)))
+        What::Dependency(dependencies) => {
+            let visible_jobs = dependencies.job_ids.iter().map(u64::to_string).collect();
+            let hidden_jobs =
+                v1::HiddenJobs { jobs: dependencies.hidden, ..v1::HiddenJobs::default() };
+            format!("waits for {}", jobs(visible_jobs, Some(hidden_jobs)))
         }
         What::NotBeforeClusterMs(at_ms) => format!("not before: {}", when(*at_ms, now_ms)),
         What::BackoffClusterMs(at_ms) => format!("next attempt: {}", when(*at_ms, now_ms)),
@@ -41,24 +45,29 @@ pub fn describe(what: &What, now_ms: u64) -> String {
             format!("{running} of at most {max} tasks of the array hold resources")
         }
         What::Limit(limit) => exceeded_limit(limit),
-        What::Nodes(list) => list.groups.iter().map(group).collect::<Vec<_>>().join("\n"),
+        What::Nodes(group_list) => {
+            group_list.groups.iter().map(group).collect::<Vec<_>>().join("\n")
+        }
         What::Claimed(claims) => {
-            let job = |one: &v1::Claim| format!("{}{}", one.job_id, usage(one.nodes, 0));
-            let visible = claims.claims.iter().map(job).collect();
-            format!("reserved for jobs ahead in the queue: {}", jobs(visible, claims.hidden))
+            let describe_claim =
+                |claim: &v1::Claim| format!("{}{}", claim.job_id, usage(claim.nodes, 0));
+            let visible_jobs = claims.claims.iter().map(describe_claim).collect();
+            format!("reserved for jobs ahead in the queue: {}", jobs(visible_jobs, claims.hidden))
         }
-        What::HeldBy(held) => {
-            let job =
-                |one: &v1::Holder| format!("{}{}", one.job_id, usage(one.nodes, one.gpu_parts));
-            format!("held by {}", jobs(held.holders.iter().map(job).collect(), held.hidden))
+        What::HeldBy(occupants) => {
+            let describe_job =
+                |job: &v1::Holder| format!("{}{}", job.job_id, usage(job.nodes, job.gpu_parts));
+            let visible_jobs = occupants.holders.iter().map(describe_job).collect();
+            format!("held by {}", jobs(visible_jobs, occupants.hidden))
         }
-        What::InDoubt(v1::InDoubt { silent, unreaped }) => format!(
-            "nodes in doubt: {silent} unreachable, {unreaped} with processes that may still run"
+        What::InDoubt(v1::InDoubt { silent: unreachable, unreaped }) => format!(
+            "nodes in doubt: {unreachable} unreachable, {unreaped} with processes that may still \
+             run"
         ),
-        What::Position(v1::QueuePosition { queue, ahead }) => match ahead {
+        What::Position(v1::QueuePosition { queue, ahead: jobs_ahead }) => match jobs_ahead {
             0 => format!("the job is next in queue {queue}"),
             1 => format!("1 job is ahead of it in queue {queue}"),
-            ahead => format!("{ahead} jobs are ahead of it in queue {queue}"),
+            jobs_ahead => format!("{jobs_ahead} jobs are ahead of it in queue {queue}"),
         },
         What::Cordoned(v1::CordonedNodes { nodes }) => format!(
             "cordoned after consecutive failures: {}; `yard node show {}` shows why\n\
@@ -67,22 +76,24 @@ pub fn describe(what: &What, now_ms: u64) -> String {
             nodes.first().map_or("NODE", String::as_str),
             nodes.join(" ")
         ),
-        What::Avoided(list) => avoided(&list.nodes, None),
-        What::Lacking(list) => missing(list.nodes.iter().map(|one| (&one.node, &one.path))),
-        What::Repair(numbers) => repair(numbers, None, now_ms),
-        What::Machines(waits) => super::pool_wait::describe(waits, now_ms),
+        What::Avoided(avoided_nodes) => avoided(&avoided_nodes.nodes, None),
+        What::Lacking(lacking_nodes) => {
+            missing(lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)))
+        }
+        What::Repair(repair_status) => repair(repair_status, None, now_ms),
+        What::Machines(pool_waits) => super::pool_wait::describe(pool_waits, now_ms),
     }
 }
 
 /// Describes a change that would let a task start immediately.
-pub fn change(what: &v1::change::What) -> String {
+pub fn change(change: &v1::change::What) -> String {
     use v1::change::What as Change;
-    match what {
+    match change {
         Change::Nodes(count) => format!("request {}", nodes(*count)),
         Change::Gpus(1) => "request 1 GPU per node".into(),
         Change::Gpus(count) => format!("request {count} GPUs per node"),
-        Change::Limit(v1::HigherLimit { what, bound }) => {
-            format!("raise the limit on {what} to {}", quantity(what, *bound))
+        Change::Limit(v1::HigherLimit { what: resource, bound: new_limit }) => {
+            format!("raise the limit on {resource} to {}", quantity(resource, *new_limit))
         }
         Change::Release(_) => "release or resume the job".into(),
         Change::OpenQueue(_) => "open the job's queue".into(),
@@ -96,100 +107,108 @@ pub struct MissingCapability<'a> {
     pub name: &'a str,
     /// The names of the nodes.
     pub nodes: Vec<String>,
-    /// Why they lack it.
+    /// Why the nodes lack the capability.
     pub cause: CapabilityCause<'a>,
-    /// Whether this is true of every node of the cluster.
+    /// Whether every node of the cluster lacks it for this reason.
     pub is_everywhere: bool,
 }
 
 /// Why a node lacks a capability.
 #[derive(Clone, Copy, Debug)]
 pub enum CapabilityCause<'a> {
-    /// The agent, which has this version, does not know the capability.
+    /// The agent does not support the capability. Contains the agent's version.
     UnknownToAgent(&'a str),
-    /// A prerequisite is missing, as the agent describes it.
+    /// A prerequisite is missing. Contains the agent's description of the problem.
     Prerequisite(&'a str),
-    /// The capability is a volume, which is unavailable as the agent describes it.
+    /// The capability is a volume that is unavailable. Contains the agent's description of the
+    /// problem.
     Volume(&'a str),
 }
 
 /// Describes nodes that lack a capability, with the fix.
 pub fn missing_capability(missing: &MissingCapability<'_>) -> String {
     let name = missing.name;
-    let shown = node_list(&missing.nodes);
-    let (who, whose, lack) = match missing.nodes.len() {
-        1 => (shown, "its", "lacks"),
-        count => (format!("{count} nodes ({shown})"), "their", "lack"),
+    let node_names = node_list(&missing.nodes);
+    let (subject, possessive, verb) = match missing.nodes.len() {
+        1 => (node_names, "its", "lacks"),
+        count => (format!("{count} nodes ({node_names})"), "their", "lack"),
     };
     match missing.cause {
         CapabilityCause::UnknownToAgent(_) if name.starts_with("mount.custom.") => {
-            format!("{who}: {name} is not among volume_programs in {whose} agent.toml")
+            format!("{subject}: {name} is not among volume_programs in {possessive} agent.toml")
         }
         CapabilityCause::UnknownToAgent(version) => {
-            format!("{who}: {whose} agent ({version}) does not support {name}")
+            format!("{subject}: {possessive} agent ({version}) does not support {name}")
         }
-        CapabilityCause::Volume(why) => format!("on {who}, {why}"),
-        CapabilityCause::Prerequisite(why) if missing.is_everywhere => {
-            format!("no node has {name}: {why}")
+        CapabilityCause::Volume(reason) => format!("on {subject}, {reason}"),
+        CapabilityCause::Prerequisite(reason) if missing.is_everywhere => {
+            format!("no node has {name}: {reason}")
         }
-        CapabilityCause::Prerequisite(why) => format!("{who} {lack} {name}: {why}"),
+        CapabilityCause::Prerequisite(reason) => format!("{subject} {verb} {name}: {reason}"),
     }
 }
 
 /// Describes nodes that lack a path, from pairs of a node's name and its problem.
 pub fn missing(nodes: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> String {
-    let nodes: Vec<String> =
+    let node_problems: Vec<String> =
         nodes.map(|(node, problem)| format!("{}: {}", node.as_ref(), problem.as_ref())).collect();
-    format!("some nodes lack what the job needs; {}", nodes.join("; "))
+    format!("some nodes lack what the job needs; {}", node_problems.join("; "))
 }
 
-/// Describes the nodes on which a job has failed. The job does not use the `excluded` one even if
-/// no other node is free.
-pub fn avoided(nodes: &[v1::AvoidedNode], excluded: Option<&str>) -> String {
-    let failure = |one: &v1::AvoidedNode| match one.attempt {
-        Some(attempt) => format!("{}, where attempt {attempt} failed", one.node),
-        None => format!("{}, where another task failed", one.node),
+/// Describes the nodes that a job avoids because it has failed on them. The job does not use
+/// `excluded_node` even if no other node is free.
+pub fn avoided(nodes: &[v1::AvoidedNode], excluded_node: Option<&str>) -> String {
+    let describe_failure = |entry: &v1::AvoidedNode| match entry.attempt {
+        Some(attempt) => format!("{}, where attempt {attempt} failed", entry.node),
+        None => format!("{}, where another task failed", entry.node),
     };
-    let others = nodes.iter().filter(|one| Some(one.node.as_str()) != excluded);
-    let others: Vec<String> = others.map(failure).collect();
-    let others = (!others.is_empty())
-        .then(|| format!("avoids {}, unless no other node is free", others.join("; ")));
-    let excluded = excluded
+    let other_nodes = nodes.iter().filter(|entry| Some(entry.node.as_str()) != excluded_node);
+    let failures: Vec<String> = other_nodes.map(describe_failure).collect();
+    let avoided_line = (!failures.is_empty())
+        .then(|| format!("avoids {}, unless no other node is free", failures.join("; ")));
+    let excluded_line = excluded_node
         .map(|node| format!("excludes {node}: the job's tasks fail repeatedly on this node only"));
-    excluded.into_iter().chain(others).collect::<Vec<_>>().join("\n")
+    excluded_line.into_iter().chain(avoided_line).collect::<Vec<_>>().join("\n")
 }
 
-/// Describes a gang that waits for replacement nodes. It may shrink to `nodes_min`, if known.
+/// Describes a gang that waits for replacement nodes. `nodes_min` is the smallest size at which the
+/// gang may restart, if the caller knows it.
 pub fn repair(repair: &v1::Repair, nodes_min: Option<u32>, now_ms: u64) -> String {
     let cause = text::cause(&repair.cause.unwrap_or_default());
-    let has = u32::try_from(repair.nodes.len()).unwrap_or(u32::MAX);
-    let needed = nodes(repair.needed);
-    let mut lines = vec![match repair.needed.saturating_sub(has) {
-        0 => format!("repair after {cause}: it has the {needed} that it needs"),
-        more => format!("repair after {cause}: it has {has} of {needed}, and needs {more} more"),
+    let reserved_count = u32::try_from(repair.nodes.len()).unwrap_or(u32::MAX);
+    let needed_nodes = nodes(repair.needed);
+    let mut lines = vec![match repair.needed.saturating_sub(reserved_count) {
+        0 => format!("repair after {cause}: it has the {needed_nodes} that it needs"),
+        missing_count => format!(
+            "repair after {cause}: it has {reserved_count} of {needed_nodes}, and needs \
+             {missing_count} more"
+        ),
     }];
-    if has > 0 {
+    if reserved_count > 0 {
         lines.push(format!("reserved for the job: {}", node_list(&repair.nodes)));
     }
     if repair.reaping > 0 {
-        let count = nodes(repair.reaping);
-        lines.push(format!("processes of the last attempt have not exited yet on {count}"));
+        let reaping_nodes = nodes(repair.reaping);
+        lines.push(format!("processes of the last attempt have not exited yet on {reaping_nodes}"));
     }
     if let Some(at_ms) = repair.smaller_cluster_ms {
-        let least = nodes_min.map(|count| format!(" (at least {count})")).unwrap_or_default();
-        lines.push(format!("restarts with fewer nodes{least}: {}", when(at_ms, now_ms)));
+        let minimum_suffix =
+            nodes_min.map(|count| format!(" (at least {count})")).unwrap_or_default();
+        lines.push(format!("restarts with fewer nodes{minimum_suffix}: {}", when(at_ms, now_ms)));
     }
     lines.push(format!("returns to its queue: {}", when(repair.until_cluster_ms, now_ms)));
     lines.join("\n")
 }
 
 fn exceeded_limit(limit: &v1::LimitPassed) -> String {
-    let [held, asked, allowed] =
-        [limit.held, limit.asked, limit.limit].map(|value| quantity(&limit.what, value));
-    let what = &limit.what;
+    let resource = &limit.what;
+    let used = quantity(resource, limit.held);
+    let requested = quantity(resource, limit.asked);
+    let allowed = quantity(resource, limit.limit);
     let scope = quota_scope(limit);
-    let line =
-        format!("limit on {what}{scope}: {held} in use, {asked} requested, {allowed} allowed");
+    let line = format!(
+        "limit on {resource}{scope}: {used} in use, {requested} requested, {allowed} allowed"
+    );
     if limit.asked <= limit.limit {
         return line;
     }
@@ -197,14 +216,15 @@ fn exceeded_limit(limit: &v1::LimitPassed) -> String {
     format!("{line}\nthe request alone exceeds the quota, so it can never start under it\n{fix}")
 }
 
-/// The message and the fix of the warning about a new job that exceeds a whole quota.
+/// The message and the fix of the warning about a new job whose request alone exceeds a quota.
 pub fn exceeds_whole_quota(limit: &v1::LimitPassed) -> (String, String) {
-    let [asked, allowed] = [limit.asked, limit.limit].map(|value| quantity(&limit.what, value));
-    let what = &limit.what;
+    let resource = &limit.what;
+    let requested = quantity(resource, limit.asked);
+    let allowed = quantity(resource, limit.limit);
     let scope = quota_scope(limit);
     let message = format!(
-        "the job can never start: the quota on {what}{scope} is {allowed}, and the job alone \
-         needs {asked}"
+        "the job can never start: the quota on {resource}{scope} is {allowed}, and the job alone \
+         needs {requested}"
     );
     (message, quota_fix(limit))
 }
@@ -221,24 +241,25 @@ fn quota_scope(limit: &v1::LimitPassed) -> String {
 }
 
 fn quota_fix(limit: &v1::LimitPassed) -> String {
-    let raise = quota_command(limit).map(|command| format!(": {command}")).unwrap_or_default();
-    format!("request less, or ask an administrator to raise the quota{raise}")
+    let command_suffix =
+        quota_command(limit).map(|command| format!(": {command}")).unwrap_or_default();
+    format!("request less, or ask an administrator to raise the quota{command_suffix}")
 }
 
 /// The command that changes a quota, if there is a flag for it.
 fn quota_command(limit: &v1::LimitPassed) -> Option<String> {
     use v1::limit_scope::What as Scope;
-    let target = match limit.scope.as_ref()?.what.as_ref()? {
+    let subcommand = match limit.scope.as_ref()?.what.as_ref()? {
         Scope::Queue(name) => format!("queue set {name}"),
         Scope::Workspace(name) => format!("workspace set {name}"),
         Scope::Owner(name) => format!("user set {name}"),
         Scope::EachOwnerInQueue(name) => format!("queue set {name} --each-user"),
     };
-    let what = limit.what.as_str();
-    matches!(what, "gpus" | "tasks").then(|| format!("yard {target} --{what}-max N"))
+    let resource = limit.what.as_str();
+    matches!(resource, "gpus" | "tasks").then(|| format!("yard {subcommand} --{resource}-max N"))
 }
 
-/// The amount of a limited resource, in its usual unit.
+/// Formats the amount of a limited resource in its usual unit.
 fn quantity(resource: &str, value: u64) -> String {
     match resource {
         "gpus" => text::gpus(value),
@@ -248,45 +269,46 @@ fn quantity(resource: &str, value: u64) -> String {
     }
 }
 
-/// A cluster time relative to now, rounded up to the second.
+/// Formats a future cluster time as `in 5m`, rounded up to the second. A past time is `now`.
 pub(super) fn when(at_ms: u64, now_ms: u64) -> String {
     match at_ms.saturating_sub(now_ms) {
         0 => "now".into(),
-        left_ms => format!("in {}", text::duration(left_ms.saturating_add(999))),
+        remaining_ms => format!("in {}", text::duration(remaining_ms.saturating_add(999))),
     }
 }
 
 /// Lists the jobs that the caller may see, and counts the others.
-fn jobs(visible: Vec<String>, hidden: Option<v1::HiddenJobs>) -> String {
-    let other = if visible.is_empty() { "" } else { "other " };
-    let visible = (!visible.is_empty()).then_some(visible);
-    let visible = visible.map(|jobs| format!("job {}", jobs.join(", ")));
-    let hidden = hidden.filter(|hidden| hidden.jobs > 0).map(|hidden| {
+fn jobs(visible_jobs: Vec<String>, hidden_jobs: Option<v1::HiddenJobs>) -> String {
+    let qualifier = if visible_jobs.is_empty() { "" } else { "other " };
+    let visible_text =
+        (!visible_jobs.is_empty()).then(|| format!("job {}", visible_jobs.join(", ")));
+    let hidden_text = hidden_jobs.filter(|hidden| hidden.jobs > 0).map(|hidden| {
         let plural = if hidden.jobs == 1 { "" } else { "s" };
         let usage = usage(hidden.nodes, hidden.gpu_parts);
-        format!("{} {other}job{plural} that you may not see{usage}", hidden.jobs)
+        format!("{} {qualifier}job{plural} that you may not see{usage}", hidden.jobs)
     });
-    visible.into_iter().chain(hidden).collect::<Vec<_>>().join(" and ")
+    visible_text.into_iter().chain(hidden_text).collect::<Vec<_>>().join(" and ")
 }
 
 /// The nodes and GPUs of a job, in parentheses.
-fn usage(count: u32, gpu_parts: u64) -> String {
-    match (count, gpu_parts) {
+fn usage(node_count: u32, gpu_parts: u64) -> String {
+    match (node_count, gpu_parts) {
         (0, _) => String::new(),
-        (_, 0) => format!(" ({})", nodes(count)),
-        _ => format!(" ({}, {})", nodes(count), gpus(gpu_parts)),
+        (_, 0) => format!(" ({})", nodes(node_count)),
+        _ => format!(" ({}, {})", nodes(node_count), gpus(gpu_parts)),
     }
 }
 
 fn node_list(names: &[String]) -> String {
-    let shown = names[..names.len().min(NODE_NAMES_MAX)].join(", ");
+    let listed_names = names[..names.len().min(NODE_NAMES_MAX)].join(", ");
     match names.len().saturating_sub(NODE_NAMES_MAX) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+        0 => listed_names,
+        omitted_count => format!("{listed_names} and {omitted_count} more"),
     }
 }
 
-/// The request of a group, how many nodes match it, and why the others do not.
+/// Describes the request of a group (the nodes of one role in a gang), how many nodes match it, and
+/// why the others do not.
 fn group(group: &v1::GroupNumbers) -> String {
     let mut out = match group.name.as_str() {
         "main" => format!("the job needs {}", request(group)),
@@ -295,24 +317,27 @@ fn group(group: &v1::GroupNumbers) -> String {
     if group.lacks_gpus {
         return out + ", and no node has a GPU";
     }
-    let ever = group.ever;
-    let all = nodes(group.nodes);
-    let free = group.free;
-    out.push_str(&format!("\n{ever} of {all} could ever run it, {free} can now"));
-    if let Some(together) = group.together {
-        out.push_str(&format!(", {together} of them together"));
+    let suitable_count = group.ever;
+    let all_nodes = nodes(group.nodes);
+    let free_count = group.free;
+    out.push_str(&format!(
+        "\n{suitable_count} of {all_nodes} could ever run it, {free_count} can now"
+    ));
+    if let Some(free_in_one_domain) = group.together {
+        out.push_str(&format!(", {free_in_one_domain} of them together"));
     }
     if !group.unfit.is_empty() {
         out.push_str(&format!("\nother nodes: {}", unfit(group)));
     }
-    if let Some(free) = &group.most_free {
-        let mut parts = vec![cpus(free.cpu_milli), memory(free.memory_bytes)];
-        parts.extend((free.disk_bytes > 0).then(|| disk(free.disk_bytes)));
+    if let Some(most_free) = &group.most_free {
+        let mut parts = vec![cpus(most_free.cpu_milli), memory(most_free.memory_bytes)];
+        parts.extend((most_free.disk_bytes > 0).then(|| disk(most_free.disk_bytes)));
         let free_gpus = u64::from(group.most_free_gpus) * u64::from(GPU_PARTS);
         parts.extend((group.gpu_parts > 0).then(|| gpus(free_gpus)));
-        // Among the nodes that could ever run it; if there are none, among the too small ones.
-        let which = if group.ever > 0 { "one matching node" } else { "any one node" };
-        out.push_str(&format!("\nat most {} are free on {which}", parts.join(", ")));
+        // The maximum is taken over the nodes that could ever run the group. If there are none, it
+        // is taken over the nodes that are merely too small.
+        let node_phrase = if group.ever > 0 { "one matching node" } else { "any one node" };
+        out.push_str(&format!("\nat most {} are free on {node_phrase}", parts.join(", ")));
     }
     if group.memory_reserved_bytes > 0 {
         out.push_str(&format!(
@@ -327,8 +352,8 @@ fn group(group: &v1::GroupNumbers) -> String {
 /// The request of a group, such as `2 nodes with 6 CPUs, 8 GPUs each`.
 pub(super) fn request(group: &v1::GroupNumbers) -> String {
     let amounts = group.amounts.unwrap_or_default();
-    // Where a default cannot be derived from any node, it is the smallest valid amount: a
-    // thousandth of a CPU and no memory. The user did not request that, so it is left out.
+    // If no node exists from which to derive a default amount, the default is the smallest valid
+    // one: a thousandth of a CPU and no memory. The user did not request that, so it is omitted.
     let parts = [
         (amounts.cpu_milli > 1).then(|| cpus(amounts.cpu_milli)),
         (amounts.memory_bytes > 0).then(|| memory(amounts.memory_bytes)),
@@ -342,13 +367,16 @@ pub(super) fn request(group: &v1::GroupNumbers) -> String {
     if parts.is_empty() {
         return nodes(group.wanted);
     }
-    let each = if group.wanted == 1 { "" } else { " each" };
-    format!("{} with {}{each}", nodes(group.wanted), parts.join(", "))
+    let each_suffix = if group.wanted == 1 { "" } else { " each" };
+    format!("{} with {}{each_suffix}", nodes(group.wanted), parts.join(", "))
 }
 
 /// The nodes that cannot run a group, counted by reason.
 pub(super) fn unfit(group: &v1::GroupNumbers) -> String {
-    let counts = group.unfit.iter().map(|one| format!("{} {}", one.nodes, unfit_of(one)));
+    let counts = group
+        .unfit
+        .iter()
+        .map(|unfit_count| format!("{} {}", unfit_count.nodes, unfit_of(unfit_count)));
     counts.collect::<Vec<_>>().join(", ")
 }
 
@@ -356,8 +384,8 @@ pub(super) fn nodes(count: u32) -> String {
     if count == 1 { "1 node".into() } else { format!("{count} nodes") }
 }
 
-pub(super) fn cpus(milli: u64) -> String {
-    format!("{} {}", text::cpus(milli), if milli == 1_000 { "CPU" } else { "CPUs" })
+pub(super) fn cpus(cpu_milli: u64) -> String {
+    format!("{} {}", text::cpus(cpu_milli), if cpu_milli == 1_000 { "CPU" } else { "CPUs" })
 }
 
 pub(super) fn memory(bytes: u64) -> String {
@@ -368,12 +396,16 @@ pub(super) fn disk(bytes: u64) -> String {
     format!("{} disk", text::bytes(bytes))
 }
 
-pub(super) fn gpus(parts: u64) -> String {
-    format!("{} {}", text::gpus(parts), if parts == u64::from(GPU_PARTS) { "GPU" } else { "GPUs" })
+pub(super) fn gpus(gpu_parts: u64) -> String {
+    format!(
+        "{} {}",
+        text::gpus(gpu_parts),
+        if gpu_parts == u64::from(GPU_PARTS) { "GPU" } else { "GPUs" }
+    )
 }
 
-fn unfit_of(count: &v1::UnfitCount) -> &'static str {
-    match count.why() {
+fn unfit_of(unfit_count: &v1::UnfitCount) -> &'static str {
+    match unfit_count.why() {
         v1::Unfit::Unspecified => "for a reason unknown to this version",
         v1::Unfit::Pool => "in another pool",
         v1::Unfit::Excluded => "excluded by the job",

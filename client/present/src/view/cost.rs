@@ -7,63 +7,66 @@ use crate::output::{Format, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use yard_proto::v1::{self, CostGroup};
 
-/// A cost report whose rows are distinguished by `groups`.
+/// The listing of a cost report that is grouped by `groups`. Except in CSV, the last column is a
+/// bar that compares the rows' costs.
 pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Listing {
     let is_csv = format == Format::Csv;
-    let largest_micros = rows.iter().map(|row| time_of(row).cost_micros).max().unwrap_or(0);
+    let largest_cost_micros = rows.iter().map(|row| time_of(row).cost_micros).max().unwrap_or(0);
     let mut columns: Vec<_> = groups.iter().map(|group| column(title(*group))).collect();
-    let amounts = ["MACHINE-HOURS", "BUSY", "IDLE", "BOOTING", "COST"];
-    columns.extend(amounts.map(|title| column(title).right()));
+    let amount_titles = ["MACHINE-HOURS", "BUSY", "IDLE", "BOOTING", "COST"];
+    columns.extend(amount_titles.map(|title| column(title).right()));
     columns.extend((!is_csv).then(|| column("")));
-    let row = |row: &v1::CostRow| {
+    let to_row = |row: &v1::CostRow| {
         let time = time_of(row);
         let labels: Vec<String> = groups.iter().map(|group| label(*group, row)).collect();
-        let shown =
+        let label_cell =
             |label: &String| if label.is_empty() && !is_csv { NONE.into() } else { label.clone() };
-        let mut cells: Vec<String> = labels.iter().map(shown).collect();
+        let mut cells: Vec<String> = labels.iter().map(label_cell).collect();
         let durations_ms = [time.total_ms, time.busy_ms, vm::idle_ms(&time), time.boot_ms];
         if is_csv {
-            // Spreadsheets add the rows up, so CSV does not round to cents.
+            // Spreadsheets sum the rows, and rounding errors would add up. So CSV keeps six
+            // decimals.
             cells.extend(durations_ms.map(precise_hours));
             cells.push(text::price(time.cost_micros));
         } else {
             cells.extend(durations_ms.map(hours));
             cells.push(text::cost(time.cost_micros));
-            cells.push(bar(time.cost_micros, largest_micros));
+            cells.push(bar(time.cost_micros, largest_cost_micros));
         }
-        let group = |(group, label): (&CostGroup, &String)| {
+        let to_json_entry = |(group, label): (&CostGroup, &String)| {
             (title(*group).to_lowercase(), (!label.is_empty()).then(|| label.clone()))
         };
         let value = to_value(json::Cost {
-            groups: groups.iter().zip(&labels).map(group).collect(),
+            groups: groups.iter().zip(&labels).map(to_json_entry).collect(),
             time: (&time).into(),
             outage_ms: row.outage_ms,
         });
-        let tones = vec![(groups.len() + amounts.len(), Tone::Busy)];
+        let bar_column_index = groups.len() + amount_titles.len();
+        let tones = vec![(bar_column_index, Tone::Busy)];
         Row { cells, value, name: labels.join(" "), tones }
     };
-    Listing { kind: "Cost", columns, rows: rows.iter().map(row).collect() }
+    Listing { kind: "Cost", columns, rows: rows.iter().map(to_row).collect() }
 }
 
-/// The total of a report, and what its reader has to know about it.
+/// The lines below the table: the total cost, and notes on how complete it is.
 pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
-    let sum = |amount: fn(&v1::CostRow) -> u64| {
-        report.rows.iter().map(amount).fold(0, u64::saturating_add)
+    let sum_rows = |amount_of: fn(&v1::CostRow) -> u64| {
+        report.rows.iter().map(amount_of).fold(0, u64::saturating_add)
     };
     let mut notes = vec![format!(
         "total: {} from {} to {}",
-        text::cost(sum(|row| time_of(row).cost_micros)),
+        text::cost(sum_rows(|row| time_of(row).cost_micros)),
         text::moment(report.since_wall_ms),
         text::moment(report.until_wall_ms)
     )];
-    let unpriced_ms = sum(|row| time_of(row).unpriced_ms);
+    let unpriced_ms = sum_rows(|row| time_of(row).unpriced_ms);
     if unpriced_ms > 0 {
         notes.push(format!(
             "note: the cost omits {} of VMs without a price; see `yard pool set --price`",
             text::duration(unpriced_ms)
         ));
     }
-    let outage_ms = sum(|row| row.outage_ms);
+    let outage_ms = sum_rows(|row| row.outage_ms);
     if outage_ms > 0 {
         notes.push(format!(
             "note: this includes {} of VM time in which no coordinator ran; the VMs may have \
@@ -71,11 +74,11 @@ pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
             text::duration(outage_ms)
         ));
     }
-    if let Some(undated) = report.undated.filter(|time| time.cost_micros > 0) {
+    if let Some(undated_time) = report.undated.filter(|time| time.cost_micros > 0) {
         notes.push(format!(
             "note: a further {} has no date, because it is from before feature level 18 or more \
              than 400 days old",
-            text::cost(undated.cost_micros)
+            text::cost(undated_time.cost_micros)
         ));
     }
     if report.partial {
@@ -84,10 +87,10 @@ pub fn notes(report: &v1::GetCostsResponse) -> Vec<String> {
     notes
 }
 
-/// Hours with six decimal places.
-fn precise_hours(ms: u64) -> String {
-    let millionths = u128::from(ms) * 1_000_000 / 3_600_000;
-    format!("{}.{:06}", millionths / 1_000_000, millionths % 1_000_000)
+/// Formats a duration as hours with six decimal places.
+fn precise_hours(duration_ms: u64) -> String {
+    let microhours = u128::from(duration_ms) * 1_000_000 / 3_600_000;
+    format!("{}.{:06}", microhours / 1_000_000, microhours % 1_000_000)
 }
 
 fn time_of(row: &v1::CostRow) -> v1::MachineTime {
@@ -98,13 +101,15 @@ fn title(group: CostGroup) -> &'static str {
     group.as_str_name().trim_start_matches("COST_GROUP_")
 }
 
+/// The row's value for one grouping, such as its day or its pool; empty if it has none.
 fn label(group: CostGroup, row: &v1::CostRow) -> String {
-    let date = |length: usize| {
-        row.period_wall_ms.map(text::moment).unwrap_or_default().chars().take(length).collect()
+    let date_prefix = |length: usize| {
+        let timestamp = row.period_wall_ms.map(text::moment).unwrap_or_default();
+        timestamp.chars().take(length).collect()
     };
     match group {
-        CostGroup::Day => date("2027-01-31".len()),
-        CostGroup::Month => date("2027-01".len()),
+        CostGroup::Day => date_prefix("2027-01-31".len()),
+        CostGroup::Month => date_prefix("2027-01".len()),
         CostGroup::Pool => row.pool.clone(),
         CostGroup::Workspace => row.workspace.clone(),
         CostGroup::Unspecified => String::new(),

@@ -1,4 +1,4 @@
-//! What differs between two jobs.
+//! Compares two jobs or tasks, for `yard diff`.
 
 use super::job;
 use crate::json::{self, to_value};
@@ -10,123 +10,155 @@ use std::time::Duration;
 use yard_common::spec::JobSpec;
 use yard_proto::v1;
 
-/// Characters of a value in the table. A longer value is shown as a patch.
+/// The maximum length of a value in the table. A longer value is shown as a patch.
 const CELL_CHARS_MAX: usize = 50;
 
-/// A job, or one task of it.
+/// One side of a comparison: a job, or one of its tasks.
 #[derive(Clone, Debug, Default)]
 pub struct Side {
-    /// Such as `812` or `812[3]`.
+    /// The column title, such as `812` or `812[3]`.
     pub label: String,
-    /// The job.
+    /// The job with its spec and code.
     pub details: v1::GetJobResponse,
     /// The task, if one is selected.
     pub task: Option<v1::TaskRun>,
-    /// Its last values.
+    /// The latest value of each metric.
     pub values: Vec<v1::MetricValue>,
     /// The installed Python packages, as `name-version`.
     pub packages: Vec<String>,
 }
 
-/// One thing that differs.
+/// A field whose value differs between the two sides.
 #[derive(Clone, Debug)]
 pub struct Difference {
     /// Such as `spec.env.LR`, `code/train.py` or `metrics.loss`.
     pub field: String,
-    /// On each side; none: it is not set.
+    /// The value on each side; `None` if the field is not set there.
     pub values: [Option<String>; 2],
     /// For long texts, a unified diff.
     pub patch: Option<String>,
 }
 
 impl Difference {
-    /// A file of the code. `texts`: none if it is binary or large on either side.
+    /// The difference in a file of the uploaded code. `texts` is `None` if the file is binary or
+    /// large on either side.
     #[must_use]
     pub fn of_file(path: &str, sizes: [Option<u64>; 2], texts: Option<[String; 2]>) -> Difference {
         let field = format!("code/{path}");
         Difference {
-            patch: texts.map(|it| patch(&field, &it)),
-            values: sizes.map(|it| it.map(text::bytes)),
+            patch: texts.map(|texts| patch(&field, &texts)),
+            values: sizes.map(|size_bytes| size_bytes.map(text::bytes)),
             field,
         }
     }
 }
 
-/// Everything but the files of the code.
+/// Compares all fields of the two sides. The caller compares the files of their code, with
+/// [`Difference::of_file`].
 #[must_use]
 pub fn compare(sides: &[Side; 2]) -> Vec<Difference> {
-    let mut found = Vec::new();
-    for (a, b) in sections(&sides[0]).iter().zip(&sections(&sides[1])) {
-        for field in a.keys().chain(b.keys()).collect::<BTreeSet<_>>() {
-            let values = [a, b].map(|side| side.get(field).cloned());
-            if values[0] != values[1] {
-                let lines = values
-                    .clone()
-                    .map(|it| it.map_or(String::new(), |it| format!("{}\n", it.trim_end())));
-                let patch =
-                    values.iter().flatten().any(|it| is_long(it)).then(|| patch(field, &lines));
-                found.push(Difference { field: field.clone(), values, patch });
+    let [left, right] = sides;
+    let mut differences = Vec::new();
+    for (left_fields, right_fields) in sections(left).iter().zip(&sections(right)) {
+        for field in left_fields.keys().chain(right_fields.keys()).collect::<BTreeSet<_>>() {
+            let left_value = left_fields.get(field);
+            let right_value = right_fields.get(field);
+            if left_value != right_value {
+                let values = [left_value.cloned(), right_value.cloned()];
+                let texts = [patch_input(left_value), patch_input(right_value)];
+                let needs_patch = values.iter().flatten().any(|value| is_long(value));
+                let patch = needs_patch.then(|| patch(field, &texts));
+                differences.push(Difference { field: field.clone(), values, patch });
             }
         }
     }
-    found
+    differences
 }
 
+/// A value with exactly one trailing newline, as a line diff expects; empty if it is not set.
+fn patch_input(value: Option<&String>) -> String {
+    value.map_or(String::new(), |text| format!("{}\n", text.trim_end()))
+}
+
+/// Formatted values, by field path.
 type Fields = BTreeMap<String, String>;
 
+/// The fields of one side, in display order: spec, parameters, code and image, packages, result,
+/// and metrics.
 fn sections(side: &Side) -> [Fields; 6] {
     let job = side.details.job.clone().unwrap_or_default();
     let mut spec_value = serde_json::from_str(&side.details.spec).unwrap_or_default();
     job::hide_confidential(&mut spec_value);
-    let [mut spec, mut parameters, mut inputs] = <[Fields; 3]>::default();
-    flatten("spec", &spec_value, &mut spec);
-    if let Some(task) = side.task.as_ref().and_then(|it| it.tasks)
+    let mut spec_fields = Fields::new();
+    flatten("spec", &spec_value, &mut spec_fields);
+
+    let mut parameter_fields = Fields::new();
+    if let Some(task_range) = side.task.as_ref().and_then(|task| task.tasks)
         && let Ok(spec) = JobSpec::from_json(&side.details.spec)
     {
-        parameters.extend(
-            super::results::parameters(&side.details, Some(&spec), task.first)
+        parameter_fields.extend(
+            super::results::parameters(&side.details, Some(&spec), task_range.first)
                 .into_iter()
                 .map(|(name, value)| (format!("parameters.{name}"), value)),
         );
     }
-    inputs.extend(side.details.code.as_ref().map(|code| ("code".into(), job::code(code))));
-    inputs.extend(job.image_digests.last().map(|it| ("image".into(), it.digest.clone())));
-    let packages = side.packages.iter().filter_map(|it| it.split_once('-'));
+
+    let mut code_and_image_fields = Fields::new();
+    if let Some(code) = &side.details.code {
+        code_and_image_fields.insert("code".into(), job::code(code));
+    }
+    if let Some(image) = job.image_digests.last() {
+        code_and_image_fields.insert("image".into(), image.digest.clone());
+    }
+
+    let package_fields: Fields = side
+        .packages
+        .iter()
+        .filter_map(|package| package.split_once('-'))
+        .map(|(name, version)| (format!("packages.{name}"), version.into()))
+        .collect();
+
     let (state, cause, attempt) = match &side.task {
         Some(task) => (text::task_state(task.state), &task.cause, task.attempt),
         None => (text::job_state(job.state), &job.cause, job.attempt),
     };
-    let result = [
+    let result_values = [
         ("state", Some(state)),
         ("cause", cause.as_ref().map(text::cause)),
         ("attempt", Some(attempt.to_string())),
     ];
+    let result_fields: Fields = result_values
+        .into_iter()
+        .filter_map(|(name, value)| Some((format!("result.{name}"), value?)))
+        .collect();
+
+    let metric_fields: Fields = side
+        .values
+        .iter()
+        .map(|metric| (format!("metrics.{}", metric.name), format!("{:?}", metric.value)))
+        .collect();
+
     [
-        spec,
-        parameters,
-        inputs,
-        packages.map(|(name, version)| (format!("packages.{name}"), version.into())).collect(),
-        result
-            .into_iter()
-            .filter_map(|(name, value)| Some((format!("result.{name}"), value?)))
-            .collect(),
-        side.values
-            .iter()
-            .map(|it| (format!("metrics.{}", it.name), format!("{:?}", it.value)))
-            .collect(),
+        spec_fields,
+        parameter_fields,
+        code_and_image_fields,
+        package_fields,
+        result_fields,
+        metric_fields,
     ]
 }
 
+/// Adds each leaf of a JSON value to `fields`, under its dotted path. An array is one leaf.
 fn flatten(path: &str, value: &Value, fields: &mut Fields) {
     match value {
-        Value::Object(inner) => {
-            inner.iter().for_each(|(key, value)| flatten(&format!("{path}.{key}"), value, fields))
+        Value::Object(children) => {
+            for (key, child) in children {
+                flatten(&format!("{path}.{key}"), child, fields);
+            }
         }
         _ => {
-            drop(fields.insert(
-                path.into(),
-                value.as_str().map_or_else(|| value.to_string(), String::from),
-            ))
+            let text = value.as_str().map_or_else(|| value.to_string(), String::from);
+            fields.insert(path.into(), text);
         }
     }
 }
@@ -135,17 +167,19 @@ fn is_long(value: &str) -> bool {
     value.chars().count() > CELL_CHARS_MAX || value.contains('\n')
 }
 
-fn patch(name: &str, [a, b]: &[String; 2]) -> String {
-    let diff = similar::TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(a, b);
+fn patch(name: &str, [left_text, right_text]: &[String; 2]) -> String {
+    let diff = similar::TextDiff::configure()
+        .timeout(Duration::from_secs(1))
+        .diff_lines(left_text, right_text);
     diff.unified_diff().header(&format!("a/{name}"), &format!("b/{name}")).to_string()
 }
 
-/// A row per difference. In a table, long values are left to [`patches`].
+/// The listing of differences. A table omits long values, which [`patches`] prints instead.
 #[must_use]
 pub fn listing(sides: &[Side; 2], differences: &[Difference], is_table: bool) -> Listing {
-    let cell = |value: &Option<String>| match value {
+    let to_cell = |value: &Option<String>| match value {
         Some(value) if is_table && is_long(value) => "(see below)".into(),
-        // A spreadsheet would evaluate it.
+        // In CSV, a leading apostrophe keeps a spreadsheet from evaluating the value as a formula.
         Some(value)
             if !is_table
                 && value.starts_with(['=', '+', '-', '@'])
@@ -156,27 +190,29 @@ pub fn listing(sides: &[Side; 2], differences: &[Difference], is_table: bool) ->
         Some(value) => value.clone(),
         None => if is_table { NONE } else { "" }.into(),
     };
-    let row = |Difference { field, values: [a, b], patch }: &Difference| Row {
-        cells: vec![field.clone(), cell(a), cell(b)],
-        value: to_value(json::Difference {
-            field: field.clone(),
-            a: a.clone(),
-            b: b.clone(),
-            patch: patch.clone(),
-        }),
-        name: harmless(field),
-        tones: Vec::new(),
-    };
+    let to_row =
+        |Difference { field, values: [left_value, right_value], patch }: &Difference| Row {
+            cells: vec![field.clone(), to_cell(left_value), to_cell(right_value)],
+            value: to_value(json::Difference {
+                field: field.clone(),
+                a: left_value.clone(),
+                b: right_value.clone(),
+                patch: patch.clone(),
+            }),
+            name: harmless(field),
+            tones: Vec::new(),
+        };
+    let [left, right] = sides;
     let columns =
-        ["FIELD", &sides[0].label, &sides[1].label].map(|title| column(title.to_string())).into();
-    Listing { kind: "Difference", columns, rows: differences.iter().map(row).collect() }
+        ["FIELD", &left.label, &right.label].map(|title| column(title.to_string())).into();
+    Listing { kind: "Difference", columns, rows: differences.iter().map(to_row).collect() }
 }
 
-/// All patches, each after an empty line.
+/// Renders the patches of all differences, each after an empty line.
 #[must_use]
 pub fn patches(differences: &[Difference]) -> String {
     differences
         .iter()
-        .filter_map(|it| Some(format!("\n{}", harmless(it.patch.as_ref()?))))
+        .filter_map(|difference| Some(format!("\n{}", harmless(difference.patch.as_ref()?))))
         .collect()
 }

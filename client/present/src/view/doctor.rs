@@ -8,16 +8,16 @@ use yard_common::heartbeat;
 use yard_common::limits::LEASE_MS;
 use yard_proto::v1;
 
-/// Difference of clocks from which on it is told, in milliseconds.
+/// A larger clock difference between the client and the coordinator is a finding.
 const SKEW_MS_MAX: u64 = 5_000;
 
-/// Rest of a certificate's life from which on it is told, in milliseconds: three days.
+/// A certificate whose remaining lifetime is shorter than this (three days) is a finding.
 pub const EXPIRY_MS: u64 = 3 * 24 * 3_600 * 1_000;
 
-/// Things that are wrong with machines of which it tells; the rest would not be read.
+/// The maximum number of findings or notes of one kind, so that the report stays readable.
 const FINDINGS_MAX: usize = 16;
 
-/// Something that is wrong, and how to put it right.
+/// A problem with its fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// What is wrong.
@@ -26,68 +26,69 @@ pub struct Finding {
     pub fix: String,
 }
 
-/// A problem with its fix.
+/// Creates a finding.
 pub fn finding(problem: impl Into<String>, fix: impl Into<String>) -> Finding {
     Finding { problem: problem.into(), fix: fix.into() }
 }
 
-/// Problems and fixes in pairs.
+/// Renders findings. The table formats print each problem with its fix below it.
 pub fn render(findings: &[Finding], format: Format) -> String {
     if !matches!(format, Format::Table | Format::Wide) {
         let columns = vec![column("PROBLEM"), column("FIX")];
-        let row = |found: &Finding| Row {
-            cells: vec![found.problem.clone(), found.fix.clone()],
-            value: to_value(json::Finding::from(found)),
-            name: found.problem.clone(),
+        let to_row = |finding: &Finding| Row {
+            cells: vec![finding.problem.clone(), finding.fix.clone()],
+            value: to_value(json::Finding::from(finding)),
+            name: finding.problem.clone(),
             tones: Vec::new(),
         };
-        let rows = findings.iter().map(row).collect();
+        let rows = findings.iter().map(to_row).collect();
         return Listing { kind: "Finding", columns, rows }.render(format);
     }
     if findings.is_empty() {
         return "no problems found\n".into();
     }
-    let pair = |found: &Finding| {
-        let fix = match found.fix.as_str() {
+    let format_finding = |finding: &Finding| {
+        let fix_line = match finding.fix.as_str() {
             "" => String::new(),
             fix => format!("    fix: {fix}\n"),
         };
-        format!("problem: {}\n{fix}", found.problem.trim_end())
+        format!("problem: {}\n{fix_line}", finding.problem.trim_end())
     };
-    findings.iter().map(pair).collect::<Vec<String>>().join("\n")
+    findings.iter().map(format_finding).collect::<Vec<String>>().join("\n")
 }
 
 /// A finding if the user's certificate has expired or is about to.
-pub fn expiry(ends_wall_ms: u64, now: u64) -> Option<Finding> {
+pub fn expiry(expires_wall_ms: u64, now_wall_ms: u64) -> Option<Finding> {
     let fix = "log in again: an administrator creates a token with `yard user invite`";
-    match ends_wall_ms.checked_sub(now) {
+    match expires_wall_ms.checked_sub(now_wall_ms) {
         None => Some(finding(
-            format!("your certificate expired at {}", text::moment(ends_wall_ms)),
+            format!("your certificate expired at {}", text::moment(expires_wall_ms)),
             fix,
         )),
-        Some(left) if left < EXPIRY_MS => {
-            let problem = format!("your certificate expires in {}", text::duration(left));
+        Some(remaining_ms) if remaining_ms < EXPIRY_MS => {
+            let problem = format!("your certificate expires in {}", text::duration(remaining_ms));
             Some(finding(problem, "any command renews it; if renewal fails, log in again"))
         }
         Some(_) => None,
     }
 }
 
-/// A missing leader, clock skew, and nodes that are not up.
-pub fn of_cluster(status: &v1::StatusResponse, now: u64) -> Vec<Finding> {
+/// Findings for a missing leader, clock skew, and nodes that are absent or not up.
+pub fn of_cluster(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     if status.leader.is_none() {
         let fix = "check that a majority of the coordinators are running and can reach each other";
         findings.push(finding("the cluster has no leader", fix));
     }
-    let there = status.now.as_ref().map_or(now, |now| now.wall_ms);
-    if there.abs_diff(now) > SKEW_MS_MAX {
-        let by = text::duration(there.abs_diff(now));
-        let problem = format!("the clocks of this machine and of the coordinator differ by {by}");
+    let coordinator_wall_ms = status.now.as_ref().map_or(now_wall_ms, |now| now.wall_ms);
+    let skew_ms = coordinator_wall_ms.abs_diff(now_wall_ms);
+    if skew_ms > SKEW_MS_MAX {
+        let skew = text::duration(skew_ms);
+        let problem = format!("the clocks of this machine and of the coordinator differ by {skew}");
         findings.push(finding(problem, "synchronize both clocks with NTP (chrony, timesyncd)"));
     }
     let counts = status.counts.unwrap_or_default();
-    // Managed pools scale to zero.
+    // Managed pools scale to zero, so a cluster that has one may have no nodes.
     if counts.nodes == 0 && counts.managed_pools == 0 {
         let fix = "create a token with yard node invite; then on the machine: yard agent join \
              HOST:PORT TOKEN";
@@ -108,9 +109,9 @@ pub fn of_cluster(status: &v1::StatusResponse, now: u64) -> Vec<Finding> {
 pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
     let nodes = pools.iter().map(|pool| pool.nodes as usize).sum();
     let Some(recommended_ms) = heartbeat::recommended_lease_ms(nodes) else { return Vec::new() };
-    let note = |pool: &v1::Pool| {
+    let note_for = |pool: &v1::Pool| {
         let configured_ms = pool.settings.as_ref().map(|settings| settings.lease_ms);
-        let lease_ms = configured_ms.filter(|ms| *ms > 0).unwrap_or(LEASE_MS);
+        let lease_ms = configured_ms.filter(|lease_ms| *lease_ms > 0).unwrap_or(LEASE_MS);
         let name = &pool.name;
         let recommended = text::duration(recommended_ms);
         (pool.nodes > 0 && lease_ms < recommended_ms).then(|| {
@@ -123,48 +124,50 @@ pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
             )
         })
     };
-    pools.iter().filter_map(note).take(FINDINGS_MAX).collect()
+    pools.iter().filter_map(note_for).take(FINDINGS_MAX).collect()
 }
 
-/// How a copy of a machine becomes a node of its own.
+/// The commands that make a cloned machine, which shares a node's identity, join as a new node.
 const COPY_JOINS_ANEW: &str = "on the copy: systemctl stop yard-agent; \
                                mv /var/lib/yard/agent /var/lib/yard/agent.copy; \
                                yard agent join HOST:PORT TOKEN --name NEW; \
                                systemctl start yard-agent";
 
-/// Nodes that take nothing new since attempts failed there.
+/// A finding for each cordoned node, with the reason and the command that returns it to service.
 pub fn of_cordons(nodes: &[v1::Node]) -> Vec<Finding> {
-    let cordoned = nodes.iter().filter(|node| node.cordoned).map(|node| {
+    let findings = nodes.iter().filter(|node| node.cordoned).map(|node| {
         let reason = node.cordon.as_ref().map_or("", |cordon| cordon.reason.as_str());
         let problem = format!("node {} is cordoned and accepts no new jobs: {reason}", node.name);
-        let back = format!("yard node undrain {}", node.name);
-        let fix = if node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty()) {
-            format!("{COPY_JOINS_ANEW}; then: {back}")
+        let undrain_command = format!("yard node undrain {}", node.name);
+        let is_cloned = node.cordon.as_ref().is_some_and(|cordon| !cordon.machines.is_empty());
+        let fix = if is_cloned {
+            format!("{COPY_JOINS_ANEW}; then: {undrain_command}")
         } else {
-            format!("once the node is healthy: {back}")
+            format!("once the node is healthy: {undrain_command}")
         };
         finding(problem, fix)
     });
-    cordoned.collect()
+    findings.collect()
 }
 
-/// Nodes that have less than they gave to jobs.
+/// Findings for nodes that now have fewer resources than are allocated to their jobs.
 pub fn of_shortages(nodes: &[v1::Node]) -> Vec<Finding> {
-    let short = nodes.iter().filter_map(|node| Some((&node.name, super::node::shortage(node)?)));
-    let describe = |(name, shortage): (&String, String)| {
+    let shortages =
+        nodes.iter().filter_map(|node| Some((&node.name, super::node::shortage(node)?)));
+    let to_finding = |(name, shortage): (&String, String)| {
         let fix = format!(
             "restore the node's resources, or wait for its jobs to finish: yard node \
                  show {name}"
         );
         finding(format!("node {name} {shortage}"), fix)
     };
-    short.take(FINDINGS_MAX).map(describe).collect()
+    shortages.take(FINDINGS_MAX).map(to_finding).collect()
 }
 
-/// Coordinators that are away, slow or about to lose their certificate.
+/// Findings for coordinators that are unreachable, or whose certificate expires soon.
 pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let now = status.now.as_ref().map_or(0, |now| now.wall_ms);
+    let now_wall_ms = status.now.as_ref().map_or(0, |now| now.wall_ms);
     for member in &status.members {
         let id = member.id;
         let address = &member.address;
@@ -176,8 +179,10 @@ pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
             );
             findings.push(finding(problem, fix));
         }
-        let left = member.certificate_expires_wall_ms.map(|ends| ends.saturating_sub(now));
-        if left.is_some_and(|left| left < EXPIRY_MS) {
+        let remaining_ms = member
+            .certificate_expires_wall_ms
+            .map(|expires_wall_ms| expires_wall_ms.saturating_sub(now_wall_ms));
+        if remaining_ms.is_some_and(|remaining_ms| remaining_ms < EXPIRY_MS) {
             let problem = format!("the certificate of coordinator {id} expires soon");
             findings.push(finding(
                 problem,
@@ -188,71 +193,80 @@ pub fn of_members(status: &v1::StatusResponse) -> Vec<Finding> {
     findings
 }
 
-/// A finding if the coordinators that have answered run different versions.
+/// A finding if the coordinators that responded run different versions.
 pub fn of_versions(members: &[v1::Member]) -> Option<Finding> {
-    let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut names_by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for member in members.iter().filter(|member| !member.version.is_empty()) {
-        versions.entry(&member.version).or_default().push(format!("coordinator {}", member.id));
+        names_by_version
+            .entry(&member.version)
+            .or_default()
+            .push(format!("coordinator {}", member.id));
     }
-    if versions.len() < 2 {
+    if names_by_version.len() < 2 {
         return None;
     }
-    let each = versions.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
-    let problem =
-        format!("the coordinators run different versions: {}", each.collect::<Vec<_>>().join("; "));
+    let version_summaries = names_by_version
+        .iter()
+        .map(|(version, names)| format!("{version} on {}", names.join(", ")));
+    let problem = format!(
+        "the coordinators run different versions: {}",
+        version_summaries.collect::<Vec<_>>().join("; ")
+    );
     let fix = "finish the upgrade or roll it back, one coordinator at a time; see \
                docs/operating/upgrade.md";
     Some(finding(problem, fix))
 }
 
-/// What a coordinator wants to be seen to.
+/// Converts a coordinator's alarm to a finding, whose fix is to read the error code's page.
 pub fn of_alarm(alarm: &v1::Alarm) -> Finding {
     let problem = match alarm.member_id {
         0 => alarm.message.clone(),
-        member => format!("coordinator {member}: {}", alarm.message),
+        member_id => format!("coordinator {member_id}: {}", alarm.message),
     };
     finding(problem, format!("yard explain {}", alarm.code))
 }
 
-/// Nodes that the leader reaches through another coordinator only.
+/// Findings for nodes that the leader can reach only through another coordinator.
 pub fn of_detours(nodes: &[v1::Node], status: &v1::StatusResponse) -> Vec<Finding> {
-    let leader = status.leader.as_ref().map_or(0, |leader| leader.member_id);
-    let around = nodes.iter().filter_map(|node| Some((node, node.through_member_id?)));
-    let describe = |(node, through): (&v1::Node, u64)| {
+    let leader_id = status.leader.as_ref().map_or(0, |leader| leader.member_id);
+    let relayed_nodes = nodes.iter().filter_map(|node| Some((node, node.through_member_id?)));
+    let to_finding = |(node, relay_id): (&v1::Node, u64)| {
         let name = &node.name;
         let address = &node.address;
         let problem = format!(
-            "node {name} is reachable only through coordinator {through}; jobs are not \
+            "node {name} is reachable only through coordinator {relay_id}; jobs are not \
              affected"
         );
-        let fix = format!("repair the network between {name} ({address}) and coordinator {leader}");
+        let fix =
+            format!("repair the network between {name} ({address}) and coordinator {leader_id}");
         finding(problem, fix)
     };
-    around.take(FINDINGS_MAX).map(describe).collect()
+    relayed_nodes.take(FINDINGS_MAX).map(to_finding).collect()
 }
 
-/// What machines find wrong with themselves, the same on several of them once.
+/// Findings for the nodes' health conditions. Nodes with the same condition share one finding.
 pub fn of_health(nodes: &[v1::Node]) -> Vec<Finding> {
-    let mut found: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
+    let mut names_by_condition: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
     for node in nodes {
-        for one in &node.health {
-            let names = found.entry((text::condition_kind(one.kind), &one.why)).or_default();
+        for condition in &node.health {
+            let key = (text::condition_kind(condition.kind), condition.why.as_str());
+            let names = names_by_condition.entry(key).or_default();
             names.push(&node.name);
             names.dedup();
         }
     }
-    let describe = |((kind, why), names): ((String, &str), Vec<&str>)| {
-        let others = match names.len() {
+    let to_finding = |((kind, reason), names): ((String, &str), Vec<&str>)| {
+        let others_suffix = match names.len() {
             1 => String::new(),
             2 => " and 1 other".to_string(),
             count => format!(" and {} others", count - 1),
         };
-        let first = names[0];
-        let fix = "shows details; after the repair: yard node check";
-        let problem = format!("{first}{others}: {kind}: {why}");
-        finding(problem, format!("`yard node show {first}` {fix} {first}"))
+        let first_node = names[0];
+        let advice = "shows details; after the repair: yard node check";
+        let problem = format!("{first_node}{others_suffix}: {kind}: {reason}");
+        finding(problem, format!("`yard node show {first_node}` {advice} {first_node}"))
     };
-    found.into_iter().take(FINDINGS_MAX).map(describe).collect()
+    names_by_condition.into_iter().take(FINDINGS_MAX).map(to_finding).collect()
 }
 
 #[cfg(test)]
@@ -261,32 +275,40 @@ mod tests {
 
     #[test]
     fn a_node_that_is_reached_through_another_coordinator_is_told_of() {
-        let direct = v1::Node { name: "n1".into(), ..v1::Node::default() };
-        let around =
-            v1::Node { through_member_id: Some(2), address: "a1".into(), ..direct.clone() };
+        let direct_node = v1::Node { name: "n1".into(), ..v1::Node::default() };
+        let relayed_node =
+            v1::Node { through_member_id: Some(2), address: "a1".into(), ..direct_node.clone() };
         let leader = Some(v1::Leader { member_id: 3, ..v1::Leader::default() });
         let status = v1::StatusResponse { leader, ..v1::StatusResponse::default() };
-        let found = of_detours(&[direct, around], &status);
-        assert_eq!(found.len(), 1);
+        let findings = of_detours(&[direct_node, relayed_node], &status);
+        assert_eq!(findings.len(), 1);
         assert_eq!(
-            found[0].problem,
+            findings[0].problem,
             "node n1 is reachable only through coordinator 2; jobs are not affected"
         );
-        assert_eq!(found[0].fix, "repair the network between n1 (a1) and coordinator 3");
+        assert_eq!(findings[0].fix, "repair the network between n1 (a1) and coordinator 3");
     }
 
     #[test]
     fn a_cordon_is_found_with_its_reason_and_the_way_out() {
         let cordon = v1::Cordon { reason: "attempts failed".into(), ..v1::Cordon::default() };
-        let well = v1::Node { name: "n1".into(), ..v1::Node::default() };
-        let node =
-            v1::Node { name: "n2".into(), cordoned: true, cordon: Some(cordon), ..well.clone() };
-        let found = of_cordons(&[well, node.clone()]);
+        let healthy_node = v1::Node { name: "n1".into(), ..v1::Node::default() };
+        let cordoned_node = v1::Node {
+            name: "n2".into(),
+            cordoned: true,
+            cordon: Some(cordon),
+            ..healthy_node.clone()
+        };
+        let findings = of_cordons(&[healthy_node, cordoned_node.clone()]);
         let problem = "node n2 is cordoned and accepts no new jobs: attempts failed";
-        assert_eq!(found, [finding(problem, "once the node is healthy: yard node undrain n2")]);
-        let machines = vec!["a".into(), "b".into()];
-        let cordon = v1::Cordon { reason: "a and b".into(), machines, ..v1::Cordon::default() };
-        let fix = &of_cordons(&[v1::Node { cordon: Some(cordon), ..node }])[0].fix;
+        assert_eq!(findings, [finding(problem, "once the node is healthy: yard node undrain n2")]);
+        let clone_addresses = vec!["a".into(), "b".into()];
+        let cordon = v1::Cordon {
+            reason: "a and b".into(),
+            machines: clone_addresses,
+            ..v1::Cordon::default()
+        };
+        let fix = &of_cordons(&[v1::Node { cordon: Some(cordon), ..cordoned_node }])[0].fix;
         assert!(fix.starts_with("on the copy") && fix.ends_with("yard node undrain n2"), "{fix}");
     }
 
@@ -319,70 +341,85 @@ mod tests {
     fn an_alarm_leads_to_its_page() {
         let code = "Y3009".to_string();
         let message = "entry 7 of the log breaks a rule".into();
-        let found = of_alarm(&v1::Alarm { member_id: 2, code, message });
-        assert_eq!(found.problem, "coordinator 2: entry 7 of the log breaks a rule");
-        assert_eq!(found.fix, "yard explain Y3009");
+        let alarm_finding = of_alarm(&v1::Alarm { member_id: 2, code, message });
+        assert_eq!(alarm_finding.problem, "coordinator 2: entry 7 of the log breaks a rule");
+        assert_eq!(alarm_finding.fix, "yard explain Y3009");
     }
 
     #[test]
     fn a_machine_that_shrank_is_found() {
         let amounts = |disk_bytes| Some(v1::ResourceAmounts { disk_bytes, ..Default::default() });
-        let whole = v1::Node { name: "n1".into(), amounts: amounts(9), ..v1::Node::default() };
-        let shrunk = v1::Node { name: "n2".into(), used: amounts(1 << 30), ..whole.clone() };
-        let found = of_shortages(&[whole, shrunk]);
-        assert!(found[0].problem.starts_with("node n2 has 9B of the 1GiB disk"), "{found:?}");
-        assert!(found.len() == 1 && found[0].fix.ends_with("yard node show n2"), "{found:?}");
+        let idle_node = v1::Node { name: "n1".into(), amounts: amounts(9), ..v1::Node::default() };
+        let overcommitted_node =
+            v1::Node { name: "n2".into(), used: amounts(1 << 30), ..idle_node.clone() };
+        let findings = of_shortages(&[idle_node, overcommitted_node]);
+        assert!(findings[0].problem.starts_with("node n2 has 9B of the 1GiB disk"), "{findings:?}");
+        assert!(
+            findings.len() == 1 && findings[0].fix.ends_with("yard node show n2"),
+            "{findings:?}"
+        );
     }
 
     #[test]
     fn a_doctor_names_problem_and_fix() {
-        let now = 1_800_000_000_000;
-        assert_eq!(expiry(now + EXPIRY_MS, now), None);
-        assert!(expiry(now - 1, now).unwrap().problem.contains("expired"));
-        assert!(expiry(now + 3_600_000, now).unwrap().problem.ends_with("expires in 1h"));
+        let now_wall_ms = 1_800_000_000_000;
+        assert_eq!(expiry(now_wall_ms + EXPIRY_MS, now_wall_ms), None);
+        assert!(expiry(now_wall_ms - 1, now_wall_ms).unwrap().problem.contains("expired"));
+        assert!(
+            expiry(now_wall_ms + 3_600_000, now_wall_ms)
+                .unwrap()
+                .problem
+                .ends_with("expires in 1h")
+        );
         let member = |address: &str| v1::Member { address: address.into(), ..Default::default() };
         let status = v1::StatusResponse {
-            now: Some(v1::Stamp { cluster_ms: 0, wall_ms: now + 60_000 }),
+            now: Some(v1::Stamp { cluster_ms: 0, wall_ms: now_wall_ms + 60_000 }),
             members: vec![member("a:1"), member("b:1")],
             ..v1::StatusResponse::default()
         };
-        let found: Vec<String> =
-            of_cluster(&status, now).into_iter().map(|found| found.problem).collect();
-        assert_eq!(found.len(), 3, "{found:?}");
-        assert!(found[1].ends_with("differ by 1m"), "{found:?}");
+        let problems: Vec<String> =
+            of_cluster(&status, now_wall_ms).into_iter().map(|finding| finding.problem).collect();
+        // The cluster has no leader, a skewed clock and no nodes.
+        assert_eq!(problems.len(), 3, "{problems:?}");
+        assert!(problems[1].ends_with("differ by 1m"), "{problems:?}");
         assert_eq!(of_members(&status), []);
-        let mut away = status.clone();
-        away.members[1].unreachable = "refused".into();
-        away.members[0].certificate_expires_wall_ms = Some(now + 60_000 + EXPIRY_MS - 1);
-        let found = of_members(&away);
-        assert!(found[0].problem.starts_with("the certificate of coordinator"), "{found:?}");
-        assert!(found[1].problem.ends_with("at b:1 is unreachable"), "{found:?}");
+        let mut degraded_status = status.clone();
+        degraded_status.members[1].unreachable = "refused".into();
+        degraded_status.members[0].certificate_expires_wall_ms =
+            Some(now_wall_ms + 60_000 + EXPIRY_MS - 1);
+        let findings = of_members(&degraded_status);
+        assert!(findings[0].problem.starts_with("the certificate of coordinator"), "{findings:?}");
+        assert!(findings[1].problem.ends_with("at b:1 is unreachable"), "{findings:?}");
     }
 
     #[test]
     fn what_is_wrong_with_machines_is_told_once() {
-        let node = |name: &str, why: &str| v1::Node {
+        let node = |name: &str, reason: &str| v1::Node {
             name: name.into(),
             health: vec![v1::HealthCondition {
                 kind: v1::ConditionKind::Driver.into(),
-                why: why.into(),
+                why: reason.into(),
                 ..v1::HealthCondition::default()
             }],
             ..v1::Node::default()
         };
-        let old = "GPU 0 cannot be used with driver 390.48: install 450 or later";
-        let found = of_health(&[node("a", old), node("b", old), v1::Node::default()]);
-        let problems: Vec<&str> = found.iter().map(|one| one.problem.as_str()).collect();
-        assert_eq!(problems, [format!("a and 1 other: Driver: {old}")]);
+        let old_driver_reason = "GPU 0 cannot be used with driver 390.48: install 450 or later";
+        let findings = of_health(&[
+            node("a", old_driver_reason),
+            node("b", old_driver_reason),
+            v1::Node::default(),
+        ]);
+        let problems: Vec<&str> = findings.iter().map(|finding| finding.problem.as_str()).collect();
+        assert_eq!(problems, [format!("a and 1 other: Driver: {old_driver_reason}")]);
     }
 
     #[test]
     fn findings_come_in_pairs_or_as_objects() {
-        let list = [finding("no leader\n", "start one"), finding("no certificate", "")];
-        let text = render(&list, Format::Table);
+        let findings = [finding("no leader\n", "start one"), finding("no certificate", "")];
+        let text = render(&findings, Format::Table);
         assert_eq!(text, "problem: no leader\n    fix: start one\n\nproblem: no certificate\n");
         assert_eq!(render(&[], Format::Table), "no problems found\n");
-        assert!(render(&list, Format::Jsonl).contains(r#""fix":"start one""#));
+        assert!(render(&findings, Format::Jsonl).contains(r#""fix":"start one""#));
         assert!(render(&[], Format::Json).contains(r#""items": []"#));
     }
 }

@@ -1,4 +1,4 @@
-//! Events, one line each.
+//! Formats the cluster's events, one line each.
 
 use crate::json::{self, to_value};
 use crate::output::Item;
@@ -7,64 +7,78 @@ use yard_common::id::TaskRange;
 use yard_proto::v1::event::What;
 use yard_proto::v1::{Event, ExitCause};
 
-/// What an event is about, and its text.
+/// Returns the event's kind and its description.
 fn parts(event: &Event) -> (&'static str, String) {
     match &event.what {
-        Some(What::Changed(changed)) => {
-            let kind = text::object_kind(changed.kind).to_lowercase();
-            let name = if changed.name.is_empty() { &changed.id } else { &changed.name };
+        Some(What::Changed(change)) => {
+            let kind = text::object_kind(change.kind).to_lowercase();
+            let name = if change.name.is_empty() { &change.id } else { &change.name };
             ("changed", format!("{kind} {name}"))
         }
-        Some(What::Job(moved)) => {
-            ("job", format!("{} is {}", moved.job_id, text::job_state(moved.state)))
+        Some(What::Job(transition)) => {
+            ("job", format!("{} is {}", transition.job_id, text::job_state(transition.state)))
         }
-        Some(What::Tasks(moved)) => {
-            let tasks = range(moved.tasks.as_ref());
-            let state = text::task_state(moved.state);
-            let cause = because(moved.cause.as_ref());
-            ("tasks", format!("{}{tasks} are {state}{cause}", moved.job_id))
+        Some(What::Tasks(transition)) => {
+            let tasks = range(transition.tasks.as_ref());
+            let state = text::task_state(transition.state);
+            let cause_text = because(transition.cause.as_ref());
+            ("tasks", format!("{}{tasks} are {state}{cause_text}", transition.job_id))
         }
-        Some(What::Granted(granted)) => {
-            let tasks = range(granted.tasks.as_ref());
-            let nodes = granted.nodes.join(",");
-            let attempt = granted.attempt;
-            ("granted", format!("{}{tasks} attempt {attempt} on {nodes}", granted.job_id))
+        Some(What::Granted(grant)) => {
+            let tasks = range(grant.tasks.as_ref());
+            let nodes = grant.nodes.join(",");
+            let attempt = grant.attempt;
+            ("granted", format!("{}{tasks} attempt {attempt} on {nodes}", grant.job_id))
         }
-        Some(What::AttemptEnded(ended)) => {
-            let tasks = range(ended.tasks.as_ref());
-            let cause = because(ended.cause.as_ref());
-            ("ended", format!("{}{tasks} attempt {}{cause}", ended.job_id, ended.attempt))
+        Some(What::AttemptEnded(attempt_end)) => {
+            let tasks = range(attempt_end.tasks.as_ref());
+            let cause_text = because(attempt_end.cause.as_ref());
+            (
+                "ended",
+                format!(
+                    "{}{tasks} attempt {}{cause_text}",
+                    attempt_end.job_id, attempt_end.attempt
+                ),
+            )
         }
-        Some(What::Freed(freed)) => ("freed", format!("allocation {}", freed.allocation_id)),
-        Some(What::Node(moved)) => {
-            let id = format!("removed-node-{}", moved.node_id);
-            let name = if moved.node.is_empty() { &id } else { &moved.node };
-            ("node", format!("{name} is {}", text::node_state(moved.state)))
+        Some(What::Freed(release)) => ("freed", format!("allocation {}", release.allocation_id)),
+        Some(What::Node(transition)) => {
+            let fallback_name = format!("removed-node-{}", transition.node_id);
+            let name = if transition.node.is_empty() { &fallback_name } else { &transition.node };
+            ("node", format!("{name} is {}", text::node_state(transition.state)))
         }
-        Some(What::Silence(changed)) => {
-            let tasks = range(changed.tasks.as_ref());
-            let what = match changed.since_cluster_ms {
-                Some(since_ms) => {
-                    let at = event.at.as_ref().map_or(since_ms, |at| at.cluster_ms);
-                    let span = text::duration(at.saturating_sub(since_ms));
-                    format!("has done nothing for {span}")
+        Some(What::Silence(stall)) => {
+            let tasks = range(stall.tasks.as_ref());
+            let activity = match stall.since_cluster_ms {
+                Some(stalled_at_ms) => {
+                    let event_at_ms =
+                        event.at.as_ref().map_or(stalled_at_ms, |stamp| stamp.cluster_ms);
+                    let stall_duration = text::duration(event_at_ms.saturating_sub(stalled_at_ms));
+                    format!("has done nothing for {stall_duration}")
                 }
                 None => "does something again".to_string(),
             };
-            ("silence", format!("{}{tasks} attempt {} {what}", changed.job_id, changed.attempt))
+            ("silence", format!("{}{tasks} attempt {} {activity}", stall.job_id, stall.attempt))
         }
-        Some(What::Checkpoint(new)) => {
-            let job = new.job_id;
-            let tasks = range(new.tasks.as_ref());
-            let attempt = new.attempt;
-            ("saved", format!("{job}{tasks} attempt {attempt}: checkpoint of step {}", new.step))
+        Some(What::Checkpoint(checkpoint)) => {
+            let job_id = checkpoint.job_id;
+            let tasks = range(checkpoint.tasks.as_ref());
+            let attempt = checkpoint.attempt;
+            (
+                "saved",
+                format!(
+                    "{job_id}{tasks} attempt {attempt}: checkpoint of step {}",
+                    checkpoint.step
+                ),
+            )
         }
         Some(What::Budget(change)) => ("budget", super::budget::change(change)),
-        Some(What::Forgotten(forgotten)) => ("forgotten", format!("job {}", forgotten.job_id)),
+        Some(What::Forgotten(removal)) => ("forgotten", format!("job {}", removal.job_id)),
         None => ("unknown", "an event from a newer version".into()),
     }
 }
 
+/// Formats task indices to follow a job id, such as `[3-4]`; empty if there are none.
 fn range(range: Option<&yard_proto::v1::TaskRange>) -> String {
     let Some(range) = range.filter(|range| range.len > 0) else { return String::new() };
     format!("[{}]", TaskRange { first: range.first, len: range.len })
@@ -74,18 +88,18 @@ fn because(cause: Option<&ExitCause>) -> String {
     cause.map_or(String::new(), |cause| format!(": {}", text::cause_code(cause)))
 }
 
-/// One event as a line, and as an object.
+/// Converts an event to a line of text and a JSON object.
 pub fn item(event: &Event) -> Item {
-    let (kind, what) = parts(event);
-    let at = event.at.as_ref().map_or(String::new(), |at| text::moment(at.wall_ms));
-    let shown = text::with_signal_name(&what);
-    let line = format!("{at}  {:>8}  {kind:<9}  {shown}\n", event.index);
+    let (kind, description) = parts(event);
+    let timestamp = event.at.as_ref().map_or(String::new(), |stamp| text::moment(stamp.wall_ms));
+    let displayed_description = text::with_signal_name(&description);
+    let line = format!("{timestamp}  {:>8}  {kind:<9}  {displayed_description}\n", event.index);
     let value = to_value(json::Event {
         index: event.index,
         position: event.position,
         at: event.at.as_ref().map(json::Stamp::from),
         event: kind,
-        text: what,
+        text: description,
     });
     let name = format!("{}.{}", event.index, event.position);
     Item::new("Event", name, value, line)
@@ -98,33 +112,35 @@ mod tests {
 
     #[test]
     fn events_are_one_line_each() {
-        let event = |what| Event {
+        let event = |kind| Event {
             index: 41,
             position: 2,
             at: Some(v1::Stamp { cluster_ms: 5, wall_ms: 1_800_000_000_123 }),
-            what: Some(what),
+            what: Some(kind),
         };
         let tasks = Some(v1::TaskRange { first: 3, len: 2 });
         let cause =
             Some(ExitCause { kind: v1::ExitKind::OutOfMemory.into(), ..Default::default() });
-        let ended = v1::AttemptEnded { job_id: 8, tasks, attempt: 2, cause, allocation_id: 1 };
-        let Item { row, text: line, .. } = item(&event(What::AttemptEnded(ended)));
+        let attempt_ended =
+            v1::AttemptEnded { job_id: 8, tasks, attempt: 2, cause, allocation_id: 1 };
+        let Item { row, text: line, .. } = item(&event(What::AttemptEnded(attempt_ended)));
         assert_eq!(
             line,
             "2027-01-15T08:00:00Z        41  ended      8[3-4] attempt 2: OutOfMemory\n"
         );
         assert_eq!(row.value["text"], "8[3-4] attempt 2: OutOfMemory");
         assert_eq!(row.name, "41.2");
-        let silent = |since_cluster_ms| {
-            let silence = v1::SilenceChanged { job_id: 8, tasks, attempt: 2, since_cluster_ms };
-            super::item(&event(What::Silence(silence))).text
+        let stall_line = |since_cluster_ms| {
+            let stall_change =
+                v1::SilenceChanged { job_id: 8, tasks, attempt: 2, since_cluster_ms };
+            super::item(&event(What::Silence(stall_change))).text
         };
-        assert!(silent(Some(5)).ends_with("8[3-4] attempt 2 has done nothing for 0s\n"));
-        assert!(silent(None).ends_with("silence    8[3-4] attempt 2 does something again\n"));
-        let moved =
+        assert!(stall_line(Some(5)).ends_with("8[3-4] attempt 2 has done nothing for 0s\n"));
+        assert!(stall_line(None).ends_with("silence    8[3-4] attempt 2 does something again\n"));
+        let node_transition =
             v1::NodeMoved { node_id: 7, state: v1::NodeState::Lost.into(), ..Default::default() };
         assert!(
-            super::item(&event(What::Node(moved)))
+            super::item(&event(What::Node(node_transition)))
                 .text
                 .ends_with("node       removed-node-7 is Lost\n")
         );

@@ -1,4 +1,4 @@
-//! `why`: in any state, with numbers and the next step.
+//! The output of `yard why`: why a task is in its current state, and what to do next.
 
 use super::constraint;
 use super::remark::Remark;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
 
-/// Lines of standard error that are shown.
+/// The maximum number of lines of stderr that a failure report shows.
 const TAIL_LINES_MAX: usize = 20;
 
 /// An explanation for people.
@@ -24,11 +24,11 @@ pub struct Report {
 }
 
 impl From<&v1::ExplainResponse> for Report {
-    fn from(answer: &v1::ExplainResponse) -> Report {
-        let explanation = answer.explanation.clone().unwrap_or_default();
-        let job = answer.job.clone().unwrap_or_default();
+    fn from(response: &v1::ExplainResponse) -> Report {
+        let explanation = response.explanation.clone().unwrap_or_default();
+        let job = response.job.clone().unwrap_or_default();
         let state = text::task_state(explanation.state);
-        let mut blocks = blocks(answer);
+        let mut blocks = blocks(response);
         blocks.extend(other_failures(&job, &explanation).map(Block::Statement));
         Report {
             headline: format!("job {} ({}) is {state}", name(&job, &explanation), job.name),
@@ -39,27 +39,27 @@ impl From<&v1::ExplainResponse> for Report {
 }
 
 /// The whole explanation as text.
-pub fn render(answer: &v1::ExplainResponse) -> String {
-    let Report { headline, blocks, .. } = answer.into();
+pub fn render(response: &v1::ExplainResponse) -> String {
+    let Report { headline, blocks, .. } = response.into();
     format!("{headline}\n{}", report::render(&blocks))
 }
 
 /// A line about the other failed tasks of an array, if there are any.
 fn other_failures(job: &v1::Job, explanation: &v1::Explanation) -> Option<String> {
-    let failed = job.counts.as_ref().map_or(0, |counts| counts.failed);
+    let failed_count = job.counts.as_ref().map_or(0, |counts| counts.failed);
     let is_failed = explanation.state == v1::TaskState::Failed as i32;
-    let others = failed.saturating_sub(u32::from(is_failed));
-    if !job.is_array || others == 0 {
+    let other_failed_count = failed_count.saturating_sub(u32::from(is_failed));
+    if !job.is_array || other_failed_count == 0 {
         return None;
     }
     let id = job.id;
-    let tasks = text::count(u64::from(others), "other task");
+    let tasks = text::count(u64::from(other_failed_count), "other task");
     Some(format!(
         "{tasks} failed; list all: yard results {id}; explain one: yard why '{id}[INDEX]'"
     ))
 }
 
-/// The job, or the task of it that is explained.
+/// The explained job or task as commands name it: `8`, or `8[6]` in an array.
 fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
     if job.is_array {
         format!("{}[{}]", job.id, explanation.task_index)
@@ -69,14 +69,14 @@ fn name(job: &v1::Job, explanation: &v1::Explanation) -> String {
 }
 
 /// The explanation without the state, for callers that have just printed it.
-pub fn details(answer: &v1::ExplainResponse) -> String {
-    report::render(&blocks(answer))
+pub fn details(response: &v1::ExplainResponse) -> String {
+    report::render(&blocks(response))
 }
 
-fn blocks(answer: &v1::ExplainResponse) -> Vec<Block> {
-    let explanation = answer.explanation.clone().unwrap_or_default();
-    let now = answer.now.unwrap_or_default();
-    let job = answer.job.clone().unwrap_or_default();
+fn blocks(response: &v1::ExplainResponse) -> Vec<Block> {
+    let explanation = response.explanation.clone().unwrap_or_default();
+    let now = response.now.unwrap_or_default();
+    let job = response.job.clone().unwrap_or_default();
     let mut out = Vec::new();
     match v1::Outlook::try_from(explanation.outlook) {
         Ok(v1::Outlook::Starts) => {
@@ -92,7 +92,7 @@ fn blocks(answer: &v1::ExplainResponse) -> Vec<Block> {
         });
     }
     out.extend(explanation.start.iter().flat_map(super::start::lines));
-    // After the remarks, which would otherwise read as changes.
+    // The changes come after the remarks, which would otherwise look like further changes.
     if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
         out.push(Block::Statement("any of these would let it start immediately:".into()));
         for change in &explanation.changes {
@@ -103,11 +103,10 @@ fn blocks(answer: &v1::ExplainResponse) -> Vec<Block> {
         progress_lines(&mut out, progress, now);
         size_lines(&mut out, &job, progress);
     }
-    if let Some(last) = &explanation.checkpoint {
-        out.push(Block::Statement(format!(
-            "last checkpoint: {}",
-            super::checkpoint::line(last, false, &now)
-        )));
+    if let Some(checkpoint) = &explanation.checkpoint {
+        let should_show_task = false;
+        let description = super::checkpoint::line(checkpoint, should_show_task, &now);
+        out.push(Block::Statement(format!("last checkpoint: {description}")));
     }
     if let Some(failure) = &explanation.failure {
         failure_lines(&mut out, failure, now, &name(&job, &explanation));
@@ -120,11 +119,12 @@ fn waits(out: &mut Vec<Block>, job: &v1::Job, explanation: &v1::Explanation, now
     for constraint in &explanation.constraints {
         out.push(item(&constraint::text(constraint, now.cluster_ms)));
     }
-    let has =
-        |is: fn(&What) -> bool| explanation.constraints.iter().flat_map(|it| &it.what).any(is);
-    let counts_spares =
-        has(|what| matches!(what, What::Nodes(_))) && !has(|what| matches!(what, What::Repair(_)));
-    if job.spares > 0 && counts_spares {
+    let constraint_kinds =
+        || explanation.constraints.iter().flat_map(|constraint| &constraint.what);
+    let has_node_counts = constraint_kinds().any(|kind| matches!(kind, What::Nodes(_)));
+    let is_in_repair = constraint_kinds().any(|kind| matches!(kind, What::Repair(_)));
+    let node_counts_include_spares = has_node_counts && !is_in_repair;
+    if job.spares > 0 && node_counts_include_spares {
         out.push(item(&format!("the requested nodes include spares: {}", job.spares)));
     }
 }
@@ -133,9 +133,10 @@ fn item(text: &str) -> Block {
     Block::Item(text::harmless(text))
 }
 
+/// The coordinator's text for a change, or this client's wording if the coordinator sent none.
 pub(crate) fn change_text(change: &v1::Change) -> String {
     match (change.text.as_str(), &change.what) {
-        ("", Some(what)) => constraint::change(what),
+        ("", Some(kind)) => constraint::change(kind),
         ("", None) => "a change unknown to this version".into(),
         (text, _) => text.into(),
     }
@@ -143,60 +144,72 @@ pub(crate) fn change_text(change: &v1::Change) -> String {
 
 fn progress_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
     let state = text::attempt_state(progress.state).to_lowercase();
-    let scheduled = match progress.granted_cluster_ms.map(|at| now.cluster_ms.saturating_sub(at)) {
+    let age_ms = progress
+        .granted_cluster_ms
+        .map(|granted_at_ms| now.cluster_ms.saturating_sub(granted_at_ms));
+    let age_suffix = match age_ms {
         None => String::new(),
         Some(0..1_000) => ", scheduled just now".into(),
-        Some(ms) => format!(", scheduled {} ago", text::duration(ms)),
+        Some(age_ms) => format!(", scheduled {} ago", text::duration(age_ms)),
     };
-    out.push(Block::Statement(format!("attempt {} is {state}{scheduled}", progress.attempt)));
+    out.push(Block::Statement(format!("attempt {} is {state}{age_suffix}", progress.attempt)));
     if progress.ready < progress.shares {
         out.push(Block::Detail(format!(
             "{} of {} nodes are ready",
             progress.ready, progress.shares
         )));
     }
-    if let Some(deadline) = progress.deadline_cluster_ms {
-        let left = text::duration(deadline.saturating_sub(now.cluster_ms));
-        let limit = if progress.state() == v1::AttemptState::Preparing {
+    if let Some(deadline_at_ms) = progress.deadline_cluster_ms {
+        let remaining_time = text::duration(deadline_at_ms.saturating_sub(now.cluster_ms));
+        let limit_name = if progress.state() == v1::AttemptState::Preparing {
             "preparation timeout"
         } else {
             "time limit"
         };
-        out.push(Block::Detail(format!("{left} left until its {limit}")));
+        out.push(Block::Detail(format!("{remaining_time} left until its {limit_name}")));
     }
     out.extend(progress.unheard.iter().flat_map(super::isolation::unreachable_nodes));
-    let waits = progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);
-    if let Some((until_ms, until_max_ms)) = waits {
-        let left = |at_ms: u64| text::duration(at_ms.saturating_sub(now.cluster_ms));
+    let checkpoint_deadlines =
+        progress.checkpoint_until_cluster_ms.zip(progress.checkpoint_until_max_cluster_ms);
+    if let Some((deadline_at_ms, latest_deadline_at_ms)) = checkpoint_deadlines {
+        let time_until = |at_ms: u64| text::duration(at_ms.saturating_sub(now.cluster_ms));
         let cause = progress.stop_cause.as_ref().map(text::cause).unwrap_or_default();
-        let mut line = format!("{cause}: a checkpoint is awaited for {} more", left(until_ms));
-        if until_max_ms > until_ms {
-            line += &format!(", or {} if the job reports progress", left(until_max_ms));
+        let mut line =
+            format!("{cause}: a checkpoint is awaited for {} more", time_until(deadline_at_ms));
+        if latest_deadline_at_ms > deadline_at_ms {
+            line +=
+                &format!(", or {} if the job reports progress", time_until(latest_deadline_at_ms));
         }
         out.push(Block::Detail(line));
     }
-    for one in &progress.preparing {
-        out.push(Block::Detail(step(one, now)));
+    for preparing_step in &progress.preparing {
+        out.push(Block::Detail(step(preparing_step, now)));
     }
     out.extend(super::mounts::away(&progress.mounts, now.wall_ms));
     silence_lines(out, progress, now);
-    for one in &progress.stuck {
-        let what = text::harmless(&one.text);
-        out.push(Block::Detail(format!("killed on {} and does not end: {what}", one.node)));
+    for stuck_processes in &progress.stuck {
+        let description = text::harmless(&stuck_processes.text);
+        out.push(Block::Detail(format!(
+            "killed on {} and does not end: {description}",
+            stuck_processes.node
+        )));
     }
-    for one in &progress.late {
-        let what = text::harmless(&one.text);
-        out.push(Block::Detail(format!("output does not arrive from {}: {what}", one.node)));
+    for late_logs in &progress.late {
+        let description = text::harmless(&late_logs.text);
+        out.push(Block::Detail(format!(
+            "output does not arrive from {}: {description}",
+            late_logs.node
+        )));
     }
 }
 
-/// Where an attempt has fewer nodes than its job could use, and which spares it has.
+/// Adds a line if the attempt has fewer nodes than its job could use, and one for its spares.
 fn size_lines(out: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport) {
-    let most: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
-    if progress.shares < most {
-        let nodes = progress.shares;
+    let nodes_max: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
+    if progress.shares < nodes_max {
+        let node_count = progress.shares;
         out.push(Block::Detail(format!(
-            "using {nodes} of up to {most} nodes; grows at a checkpoint if more are free"
+            "using {node_count} of up to {nodes_max} nodes; grows at a checkpoint if more are free"
         )));
     }
     if job.spares > 0 {
@@ -204,31 +217,33 @@ fn size_lines(out: &mut Vec<Block>, job: &v1::Job, progress: &v1::ProgressReport
     }
 }
 
-/// A step of preparing that takes its time.
-pub fn step(one: &v1::PreparingStep, now: v1::Stamp) -> String {
-    let step = text::harmless(&one.step);
-    let node = &one.node;
-    let span = text::duration(now.wall_ms.saturating_sub(one.since_wall_ms));
-    let so_far = match one.total_bytes {
+/// Describes a slow prepare step: its node, its progress and its duration so far.
+pub fn step(preparing_step: &v1::PreparingStep, now: v1::Stamp) -> String {
+    let step_name = text::harmless(&preparing_step.step);
+    let node = &preparing_step.node;
+    let elapsed = text::duration(now.wall_ms.saturating_sub(preparing_step.since_wall_ms));
+    let progress_suffix = match preparing_step.total_bytes {
         0 => String::new(),
-        total => format!(" {}", super::images::progress(one.done_bytes, total)),
+        total_bytes => {
+            format!(" {}", super::images::progress(preparing_step.done_bytes, total_bytes))
+        }
     };
-    format!("preparing on {node}: {step}{so_far}, for {span}")
+    format!("preparing on {node}: {step_name}{progress_suffix}, for {elapsed}")
 }
 
-/// That its ranks do nothing, or which of them do not.
+/// Adds the details of a stall: its duration, when the attempt will be killed, and which ranks
+/// behave differently from the rest.
 fn silence_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
-    if let Some(silent) = progress.silent_ms {
-        let span = text::duration(silent);
-        let since = now.wall_ms.saturating_sub(silent);
-        let since = text::moment(since);
+    if let Some(stall_duration_ms) = progress.silent_ms {
+        let duration = text::duration(stall_duration_ms);
+        let stalled_at = text::moment(now.wall_ms.saturating_sub(stall_duration_ms));
         out.push(Block::Detail(format!(
-            "no rank wrote, computed or moved anything for {span}, since {since}"
+            "no rank wrote, computed or moved anything for {duration}, since {stalled_at}"
         )));
     }
-    if let Some(at) = progress.stall_cluster_ms {
-        let left = text::duration(at.saturating_sub(now.cluster_ms));
-        out.push(Block::Detail(format!("the attempt is killed in {left} (stall.kill)")));
+    if let Some(kill_at_ms) = progress.stall_cluster_ms {
+        let remaining_time = text::duration(kill_at_ms.saturating_sub(now.cluster_ms));
+        out.push(Block::Detail(format!("the attempt is killed in {remaining_time} (stall.kill)")));
     }
     if !progress.silent_nodes.is_empty() {
         let nodes = progress.silent_nodes.join(", ");
@@ -237,72 +252,84 @@ fn silence_lines(out: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::S
     let Some(contrast) = &progress.contrast else { return };
     let ranks: Vec<String> = contrast.ranks.iter().map(silent_rank).collect();
     let ranks = ranks.join(", ");
-    let known = contrast.ranks_known;
+    let rank_count = contrast.ranks_known;
     match v1::RankContrastKind::try_from(contrast.kind) {
         Ok(v1::RankContrastKind::FellSilentFirst) => {
-            let lead = text::duration(contrast.lead_ms);
+            let lead_time = text::duration(contrast.lead_ms);
             out.push(Block::Detail(format!(
-                "first to stall was {ranks}, {lead} before the next of {known}"
+                "first to stall was {ranks}, {lead_time} before the next of {rank_count}"
             )))
         }
-        Ok(v1::RankContrastKind::Silent) => out
-            .push(Block::Detail(format!("stalled, while most of {known} ranks are not: {ranks}"))),
-        Ok(v1::RankContrastKind::Active) => out
-            .push(Block::Detail(format!("not stalled, while most of {known} ranks are: {ranks}"))),
+        Ok(v1::RankContrastKind::Silent) => out.push(Block::Detail(format!(
+            "stalled, while most of {rank_count} ranks are not: {ranks}"
+        ))),
+        Ok(v1::RankContrastKind::Active) => out.push(Block::Detail(format!(
+            "not stalled, while most of {rank_count} ranks are: {ranks}"
+        ))),
         Ok(v1::RankContrastKind::Unspecified) | Err(_) => {}
     }
 }
 
-fn silent_rank(one: &v1::SilentRank) -> String {
-    let span = text::duration(one.silent_ms);
-    format!("rank {} on {} (stalled for {span})", one.rank, text::harmless(&one.node))
+fn silent_rank(rank: &v1::SilentRank) -> String {
+    let duration = text::duration(rank.silent_ms);
+    format!("rank {} on {} (stalled for {duration})", rank.rank, text::harmless(&rank.node))
 }
 
-fn failure_lines(out: &mut Vec<Block>, failure: &v1::FailureReport, now: v1::Stamp, name: &str) {
+fn failure_lines(
+    out: &mut Vec<Block>,
+    failure: &v1::FailureReport,
+    now: v1::Stamp,
+    task_name: &str,
+) {
     let cause = failure.cause.unwrap_or_default();
-    let never = cause.kind == v1::ExitKind::DependencyFailed as i32 || failure.attempt == 0;
-    let what = if never {
+    let has_never_started =
+        cause.kind == v1::ExitKind::DependencyFailed as i32 || failure.attempt == 0;
+    let subject = if has_never_started {
         "the task never started".to_string()
     } else {
         format!("attempt {} ended", failure.attempt)
     };
-    let mut line = format!("{what}: {}", text::cause(&cause));
+    let mut line = format!("{subject}: {}", text::cause(&cause));
     if let Some(rank) = failure.rank {
         line += &format!(", first at rank {rank}");
     }
     if !failure.node.is_empty() {
         line += &format!(" on {}", failure.node);
     }
-    if let Some(ended) = &failure.ended {
-        let ago = text::duration(now.wall_ms.saturating_sub(ended.wall_ms));
-        line += &format!(", {ago} ago");
+    if let Some(ended_at) = &failure.ended {
+        let age = text::duration(now.wall_ms.saturating_sub(ended_at.wall_ms));
+        line += &format!(", {age} ago");
     }
     out.push(Block::Statement(line));
     out.push(Block::Detail(format!("whose fault: {}", text::whose_fault(&cause))));
     for fact in &failure.facts {
         out.push(Block::Detail(text::harmless(fact)));
     }
-    if let Some(peak) = failure.memory_peak_bytes {
+    if let Some(peak_bytes) = failure.memory_peak_bytes {
         let limit = failure.memory_limit_bytes.map(text::bytes);
-        let limit = limit.map_or(String::new(), |limit| format!(" of {limit}"));
-        out.push(Block::Detail(format!("memory at its peak: {}{limit}", text::bytes(peak))));
+        let limit_suffix = limit.map_or(String::new(), |limit| format!(" of {limit}"));
+        let peak = text::bytes(peak_bytes);
+        out.push(Block::Detail(format!("memory at its peak: {peak}{limit_suffix}")));
     }
-    let tail = String::from_utf8_lossy(&failure.stderr_tail);
-    let lines: Vec<&str> = tail.lines().collect();
-    let shown = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];
-    if !shown.is_empty() {
+    let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
+    let lines: Vec<&str> = stderr_tail.lines().collect();
+    let last_lines = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];
+    if !last_lines.is_empty() {
         let is_preparation = cause.kind() == v1::ExitKind::PrepareFailed;
-        let log = if is_preparation { "the preparation log" } else { "its standard error" };
-        out.push(Block::Detail(format!("the last lines of {log}:")));
-        for line in shown {
+        let log_name = if is_preparation { "the preparation log" } else { "its standard error" };
+        out.push(Block::Detail(format!("the last lines of {log_name}:")));
+        for line in last_lines {
             out.push(Block::Log(text::harmless(line)));
         }
     }
     match v1::NextStep::try_from(failure.next) {
         Ok(v1::NextStep::Retry) => {
-            let wait = failure.retry_cluster_ms.map(|at| at.saturating_sub(now.cluster_ms));
-            let when = wait.map_or(String::new(), |ms| format!(" in {}", text::duration(ms)));
-            out.push(Block::Detail(format!("next: the task is retried{when}")));
+            let delay_ms = failure
+                .retry_cluster_ms
+                .map(|retry_at_ms| retry_at_ms.saturating_sub(now.cluster_ms));
+            let delay_suffix = delay_ms
+                .map_or(String::new(), |delay_ms| format!(" in {}", text::duration(delay_ms)));
+            out.push(Block::Detail(format!("next: the task is retried{delay_suffix}")));
         }
         Ok(v1::NextStep::None) => {
             out.push(Block::Detail("next: nothing; the task is not retried".into()))
@@ -310,11 +337,13 @@ fn failure_lines(out: &mut Vec<Block>, failure: &v1::FailureReport, now: v1::Sta
         Ok(v1::NextStep::Unspecified) | Err(_) => {}
     }
     match failure.hint.as_str() {
-        "" if never => {}
+        "" if has_never_started => {}
         "" => {
-            let name = text::quoted(name);
+            let task_name = text::quoted(task_name);
             let attempt = failure.attempt;
-            out.push(Block::Detail(format!("try: yard logs {name} --stderr --attempt {attempt}")));
+            out.push(Block::Detail(format!(
+                "try: yard logs {task_name} --stderr --attempt {attempt}"
+            )));
         }
         hint => {
             out.push(Block::Detail(format!("try: {}", text::harmless(hint))));
@@ -323,8 +352,8 @@ fn failure_lines(out: &mut Vec<Block>, failure: &v1::FailureReport, now: v1::Sta
 }
 
 /// The explanation as JSON.
-pub fn value(answer: &v1::ExplainResponse) -> Value {
-    to_value(json::Explanation::from(answer))
+pub fn value(response: &v1::ExplainResponse) -> Value {
+    to_value(json::Explanation::from(response))
 }
 
 #[cfg(test)]
@@ -382,19 +411,19 @@ mod tests {
     fn the_other_failed_tasks_of_an_array_are_counted() {
         let state = v1::TaskState::Failed.into();
         let explanation = v1::Explanation { state, ..v1::Explanation::default() };
-        let line = |failed| {
-            let counts = Some(v1::TaskCounts { failed, ..v1::TaskCounts::default() });
+        let line_for = |failed_count| {
+            let counts = Some(v1::TaskCounts { failed: failed_count, ..v1::TaskCounts::default() });
             other_failures(&v1::Job { is_array: true, counts, ..sample() }, &explanation)
                 .unwrap_or_default()
         };
-        assert_eq!(line(1), "");
-        assert!(line(2).starts_with("1 other task failed; "));
-        assert!(line(4).starts_with("3 other tasks failed; list all: yard results 812; "));
+        assert_eq!(line_for(1), "");
+        assert!(line_for(2).starts_with("1 other task failed; "));
+        assert!(line_for(4).starts_with("3 other tasks failed; list all: yard results 812; "));
     }
 
     #[test]
     fn a_failed_job_says_who_where_and_what_next() {
-        let tail: String = (0..30).map(|line| format!("line {line}\n")).collect();
+        let stderr_lines: String = (0..30).map(|line| format!("line {line}\n")).collect();
         let failure = v1::FailureReport {
             attempt: 2,
             cause: Some(v1::ExitCause {
@@ -406,7 +435,7 @@ mod tests {
             rank: Some(5),
             node: "n1".into(),
             ended: Some(v1::Stamp { cluster_ms: 0, wall_ms: now().wall_ms - 60_000 }),
-            stderr_tail: format!("{tail}\x1b[31mred\n").into_bytes().into(),
+            stderr_tail: format!("{stderr_lines}\x1b[31mred\n").into_bytes().into(),
             facts: vec!["what happened\x1b".into()],
             memory_peak_bytes: Some(1 << 30),
             memory_limit_bytes: Some(2 << 30),
@@ -418,7 +447,7 @@ mod tests {
             failure: Some(failure),
             ..v1::Explanation::default()
         }));
-        for part in [
+        for expected_line in [
             "attempt 2 ended: Exited(3), first at rank 5 on n1, 1m ago\n",
             "  whose fault: yours: the code failed, or exceeded a limit\n",
             "  what happened\u{fffd}\n",
@@ -428,7 +457,7 @@ mod tests {
             "  next: nothing; the task is not retried\n",
             "  try: yard logs 812 --stderr --attempt 2\n",
         ] {
-            assert!(text.contains(part), "{part:?} is not in\n{text}");
+            assert!(text.contains(expected_line), "{expected_line:?} is not in\n{text}");
         }
         assert!(!text.contains("line 10\n"), "only the last lines are shown");
     }
@@ -488,11 +517,11 @@ mod tests {
 
     #[test]
     fn a_job_that_does_nothing_names_the_odd_rank() {
-        let text = |kind: v1::RankContrastKind| {
-            let odd = v1::SilentRank { rank: 3, node: "n7".into(), silent_ms: 130_000 };
+        let render_stall = |kind: v1::RankContrastKind| {
+            let outlier_rank = v1::SilentRank { rank: 3, node: "n7".into(), silent_ms: 130_000 };
             let contrast = v1::RankContrast {
                 kind: kind.into(),
-                ranks: vec![odd],
+                ranks: vec![outlier_rank],
                 lead_ms: 40_000,
                 ranks_known: 8,
             };
@@ -507,21 +536,24 @@ mod tests {
             silence_lines(&mut out, &progress, now());
             report::render(&out)
         };
-        let since = text::moment(now().wall_ms - 90_000);
-        let said = text(v1::RankContrastKind::FellSilentFirst);
-        let parts = [
-            format!("  no rank wrote, computed or moved anything for 1m30s, since {since}\n"),
+        let stalled_at = text::moment(now().wall_ms - 90_000);
+        let rendered = render_stall(v1::RankContrastKind::FellSilentFirst);
+        let expected_lines = [
+            format!("  no rank wrote, computed or moved anything for 1m30s, since {stalled_at}\n"),
             "  the attempt is killed in 1m (stall.kill)\n".into(),
             "  all ranks on n7 are stalled; others are not\n".into(),
             "  first to stall was rank 3 on n7 (stalled for 2m10s), 40s before the next of 8\n"
                 .into(),
         ];
-        assert_eq!(said, parts.concat());
-        let said = text(v1::RankContrastKind::Silent);
+        assert_eq!(rendered, expected_lines.concat());
+        let rendered = render_stall(v1::RankContrastKind::Silent);
         assert!(
-            said.ends_with("while most of 8 ranks are not: rank 3 on n7 (stalled for 2m10s)\n")
+            rendered.ends_with("while most of 8 ranks are not: rank 3 on n7 (stalled for 2m10s)\n")
         );
-        let said = text(v1::RankContrastKind::Active);
-        assert!(said.contains("  not stalled, while most of 8 ranks are: rank 3"), "{said}");
+        let rendered = render_stall(v1::RankContrastKind::Active);
+        assert!(
+            rendered.contains("  not stalled, while most of 8 ranks are: rank 3"),
+            "{rendered}"
+        );
     }
 }

@@ -5,6 +5,18 @@ use yard_common::cause::{Fault, PrepareStep, start_words};
 use yard_common::spec::time::DurationMs;
 use yard_common::{Amounts, Bytes, ExitCause};
 
+// The Linux `errno` values in `ExitCause::StartFailed`, whatever system this code runs on.
+const ENOENT: i32 = 2;
+const EACCES: i32 = 13;
+const ENOTDIR: i32 = 20;
+
+// The Linux signals that indicate a crash.
+const SIGILL: i32 = 4;
+const SIGABRT: i32 = 6;
+const SIGBUS: i32 = 7;
+const SIGFPE: i32 = 8;
+const SIGSEGV: i32 = 11;
+
 /// The circumstances of a task or attempt that did not succeed.
 #[derive(Clone, Debug)]
 pub struct Failure {
@@ -12,7 +24,7 @@ pub struct Failure {
     pub cause: ExitCause,
     /// The task as commands name it: `8`, or `8[6]` in an array.
     pub task: String,
-    /// The number of the attempt, if a later one exists.
+    /// The failed attempt's number if a later attempt exists, so that hints can pass `--attempt`.
     pub earlier_attempt: Option<u32>,
     /// The name of the job's owner.
     pub owner: String,
@@ -20,9 +32,9 @@ pub struct Failure {
     pub next: Next,
     /// Whether the job runs in an image.
     pub has_image: bool,
-    /// The version of the node's agent, if it does not support the `USER` of the job's image.
+    /// The version of the node's agent, if it is too old to support the `USER` of the job's image.
     pub old_image_agent: Option<String>,
-    /// The default image of a pool, if the job runs in it and the node refused it.
+    /// Set if the job uses its pool's default image, and the node refused that image.
     pub pool_image: Option<PoolImage>,
     /// The network restrictions of the node's pool.
     pub networks: Option<Box<yard_common::egress::Policy>>,
@@ -54,7 +66,8 @@ pub enum Next {
     Nothing,
     /// The task is retried.
     Retry,
-    /// The task moves to a node that has the path which this node lacks.
+    /// The node lacks a path that the job needs, so the task is retried on a node that has the
+    /// path.
     Move,
 }
 
@@ -74,7 +87,7 @@ pub enum Cancellation {
     TooManyFailures {
         /// The number of failed tasks.
         failures: u32,
-        /// The limit.
+        /// The value of `array.max_failures`.
         max: u32,
     },
     /// A user cancelled the task.
@@ -86,7 +99,7 @@ pub enum Cancellation {
     },
 }
 
-/// A dependency that finished with another result than required.
+/// A dependency that did not finish with the required result.
 #[derive(Clone, Debug)]
 pub enum Dependency {
     /// A job that the caller may not see.
@@ -95,15 +108,15 @@ pub enum Dependency {
     Visible {
         /// The job or task as commands name it.
         name: String,
-        /// Its state.
+        /// The state in which the dependency finished.
         state: String,
-        /// Whether it was required to succeed, as opposed to fail.
+        /// Whether the dependency had to succeed; otherwise it had to fail.
         needs_success: bool,
     },
 }
 
 impl Failure {
-    /// What happened, if there is more to say than the exit cause.
+    /// A sentence on what happened; `None` if there is nothing to add to the exit cause.
     pub fn fact(&self) -> Option<String> {
         Some(match self.cause {
             ExitCause::DependencyFailed => match self.dependency.as_ref()? {
@@ -120,10 +133,12 @@ impl Failure {
                     "{failures} tasks of the array failed, and array.max_failures is {max}: no \
                      more of them were started"
                 ),
-                Cancellation::Requested { by, reason } if reason.is_empty() => {
-                    format!("cancelled by {by}")
+                Cancellation::Requested { by: user, reason } if reason.is_empty() => {
+                    format!("cancelled by {user}")
                 }
-                Cancellation::Requested { by, reason } => format!("cancelled by {by}: {reason}"),
+                Cancellation::Requested { by: user, reason } => {
+                    format!("cancelled by {user}: {reason}")
+                }
             },
             ExitCause::PrepareFailed(PrepareStep::ImageRefused) => {
                 let PoolImage { pool, reference } = self.pool_image.as_ref()?;
@@ -156,8 +171,8 @@ impl Failure {
                     Program::Launcher(name) => *name,
                     Program::Command(name) => name.as_str(),
                 };
-                let why = start_words(errno).map_or(format!("errno {errno}"), str::to_string);
-                format!("the program {program}: {why}")
+                let reason = start_words(errno).map_or(format!("errno {errno}"), str::to_string);
+                format!("the program {program}: {reason}")
             }
             _ => return None,
         })
@@ -208,20 +223,22 @@ impl Failure {
                 format!("ask an operator to set a Unix login: yard user set {owner} --unix LOGIN")
             }
             (ExitCause::PrepareFailed(PrepareStep::ImageCredentials), _) => {
-                let next = if self.next == Next::Nothing {
+                let next_step = if self.next == Next::Nothing {
                     "then submit the job again"
                 } else {
                     "the job is retried until they work"
                 };
-                format!("renew the credentials: yard secret set, or yard image login; {next}")
+                format!("renew the credentials: yard secret set, or yard image login; {next_step}")
             }
             (ExitCause::PrepareFailed(PrepareStep::SecretKey), _) => {
-                let next = if self.next == Next::Nothing {
+                let next_step = if self.next == Next::Nothing {
                     "then submit the job again"
                 } else {
                     "the job is retried until then"
                 };
-                format!("ask an admin to restore the key, or to run yard secret set again; {next}")
+                format!(
+                    "ask an admin to restore the key, or to run yard secret set again; {next_step}"
+                )
             }
             (ExitCause::PrepareFailed(PrepareStep::CodeLost), _) => {
                 "submit the job again from its source directory, which uploads the code".into()
@@ -230,8 +247,8 @@ impl Failure {
                 format!("read the preparation log: {}", self.logs(" --prepare"))
             }
             (ExitCause::Signaled(signal), _) if crash_description(signal).is_some() => {
-                let logs = self.logs(" --stderr");
-                format!("look for a bug in native code or a library; read stderr: {logs}")
+                let logs_command = self.logs(" --stderr");
+                format!("look for a bug in native code or a library; read stderr: {logs_command}")
             }
             (_, Fault::User) if self.general_hint().is_empty() => {
                 format!("read the end of stderr: {}", self.logs(" --stderr"))
@@ -240,11 +257,12 @@ impl Failure {
         }
     }
 
-    /// The advice that does not name the job.
+    /// The advice that needs no job id or other variable part; empty if there is none.
     fn general_hint(&self) -> &'static str {
         let is_retried = self.next != Next::Nothing;
         let has_launcher = matches!(self.program, Some(Program::Launcher(_)));
-        let is_aborted = matches!(self.cancellation, Some(Cancellation::TooManyFailures { .. }));
+        let has_too_many_failures =
+            matches!(self.cancellation, Some(Cancellation::TooManyFailures { .. }));
         match (self.cause, self.cause.fault()) {
             _ if self.next == Next::Move => {
                 "nothing: the node lacks what the job needs, so the job moves to one that has it"
@@ -252,17 +270,17 @@ impl Failure {
             (ExitCause::OutOfMemory, _) => "ask for more memory: resources.memory",
             (ExitCause::DiskFull, _) => "ask for more disk: resources.disk; or write less",
             (ExitCause::TimedOut, _) => "raise time_limit, or save checkpoints and resume",
-            (ExitCause::StartFailed(2 | 20), _) if self.has_image => {
+            (ExitCause::StartFailed(ENOENT | ENOTDIR), _) if self.has_image => {
                 "name a program that the image has, or set shell if it has no bash; to run a \
                  program from the current directory, add --workdir ."
             }
-            (ExitCause::StartFailed(2 | 20), _) if has_launcher => {
+            (ExitCause::StartFailed(ENOENT | ENOTDIR), _) if has_launcher => {
                 "install Open MPI on the nodes, or name the directory of its mpirun in env.PATH"
             }
-            (ExitCause::StartFailed(2 | 20), _) => {
+            (ExitCause::StartFailed(ENOENT | ENOTDIR), _) => {
                 "name a program that each node has; a script also needs its #! interpreter"
             }
-            (ExitCause::StartFailed(13), _) => {
+            (ExitCause::StartFailed(EACCES), _) => {
                 "make it executable for the job's user: chmod +x; it must not be a directory"
             }
             (ExitCause::StartFailed(_), _) => "check the command on the node",
@@ -280,7 +298,7 @@ impl Failure {
             (_, Fault::Reclaim) => {
                 "submit the job again; raise retry.preempted for more automatic retries"
             }
-            (ExitCause::Cancelled, _) if is_aborted => {
+            (ExitCause::Cancelled, _) if has_too_many_failures => {
                 "see which tasks failed: yard show, yard why; or raise array.max_failures"
             }
             (ExitCause::Suspended, _) if is_retried => {
@@ -290,21 +308,21 @@ impl Failure {
         }
     }
 
-    /// The command that shows the attempt's logs.
-    fn logs(&self, option: &str) -> String {
-        let attempt = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
-        format!("yard logs {}{option}{}", text::quoted(&self.task), attempt.unwrap_or_default())
+    /// The command that shows the attempt's logs. `flag` is empty, or starts with a space.
+    fn logs(&self, flag: &str) -> String {
+        let attempt_flag = self.earlier_attempt.map(|attempt| format!(" --attempt {attempt}"));
+        format!("yard logs {}{flag}{}", text::quoted(&self.task), attempt_flag.unwrap_or_default())
     }
 }
 
 /// The usual description of a Linux signal that reports a crash.
 fn crash_description(signal: i32) -> Option<&'static str> {
     match signal {
-        4 => Some("illegal instruction"),
-        6 => Some("aborted"),
-        7 => Some("bus error"),
-        8 => Some("arithmetic exception"),
-        11 => Some("segmentation fault"),
+        SIGILL => Some("illegal instruction"),
+        SIGABRT => Some("aborted"),
+        SIGBUS => Some("bus error"),
+        SIGFPE => Some("arithmetic exception"),
+        SIGSEGV => Some("segmentation fault"),
         _ => None,
     }
 }
@@ -334,38 +352,43 @@ mod tests {
 
     #[test]
     fn a_refused_default_image_is_attributed_to_its_pool() {
-        let own = failure(ExitCause::PrepareFailed(PrepareStep::ImageRefused));
-        assert_eq!(own.fact(), None);
+        let job_image_failure = failure(ExitCause::PrepareFailed(PrepareStep::ImageRefused));
+        assert_eq!(job_image_failure.fact(), None);
         let pool_image = Some(PoolImage { pool: "gpu".into(), reference: "base:7".into() });
-        let of_pool = Failure { pool_image, ..own };
-        assert!(of_pool.fact().unwrap().contains("base:7, is the default image of pool gpu"));
-        assert!(of_pool.hint().contains("yard pool set gpu --image"));
+        let pool_image_failure = Failure { pool_image, ..job_image_failure };
+        assert!(
+            pool_image_failure.fact().unwrap().contains("base:7, is the default image of pool gpu")
+        );
+        assert!(pool_image_failure.hint().contains("yard pool set gpu --image"));
     }
 
     #[test]
     fn an_old_agent_is_named_for_the_failures_that_it_can_cause() {
-        let note = |step| {
+        let note_for = |step| {
             let failure = failure(ExitCause::PrepareFailed(step));
             Failure { old_image_agent: Some("0.4.0".into()), ..failure }.old_agent_note()
         };
-        assert!(note(PrepareStep::Workdir).unwrap().contains("(0.4.0) gives jobs no access"));
-        assert!(note(PrepareStep::ImageRefused).unwrap().contains("expired registry credentials"));
-        assert_eq!(note(PrepareStep::Secret), None);
+        assert!(note_for(PrepareStep::Workdir).unwrap().contains("(0.4.0) gives jobs no access"));
+        assert!(
+            note_for(PrepareStep::ImageRefused).unwrap().contains("expired registry credentials")
+        );
+        assert_eq!(note_for(PrepareStep::Secret), None);
     }
 
     #[test]
     fn a_crash_is_described_but_a_kill_is_not() {
-        let crash = failure(ExitCause::Signaled(11));
+        let crash = failure(ExitCause::Signaled(SIGSEGV));
         assert_eq!(crash.fact().unwrap(), "the process crashed: segmentation fault");
         assert!(crash.hint().contains("native code"));
-        assert_eq!(failure(ExitCause::Signaled(9)).fact(), None);
+        let sigkill = 9;
+        assert_eq!(failure(ExitCause::Signaled(sigkill)).fact(), None);
     }
 
     #[test]
     fn hints_name_the_attempt_and_the_cause() {
         let hint = failure(ExitCause::Exited(3)).hint();
         assert_eq!(hint, "read the end of stderr: yard logs '8[6]' --stderr --attempt 1");
-        let not_found = failure(ExitCause::StartFailed(2));
+        let not_found = failure(ExitCause::StartFailed(ENOENT));
         assert_eq!(not_found.fact().unwrap(), "the program mpirun: not found");
         assert!(not_found.hint().starts_with("install Open MPI"));
         assert_eq!(failure(ExitCause::DependencyFailed).hint(), "", "the job is hidden");

@@ -1,4 +1,4 @@
-//! Files of a job.
+//! The directory listings of a job's files.
 
 use crate::json::{self, to_value};
 use crate::output::{Column, Listing, Row, column};
@@ -9,31 +9,34 @@ fn columns() -> Vec<Column> {
     vec![column("NAME"), column("KIND"), column("SIZE").right(), column("CHANGED")]
 }
 
-/// What a directory has.
+/// The listing of a directory's entries.
 pub fn listing(entries: &[v1::FileEntry]) -> Listing {
     Listing { kind: "File", columns: columns(), rows: entries.iter().map(row).collect() }
 }
 
-/// The directories of a job, with what it has left.
+/// The listing of a job's top-level directories: `logs`, `scratch` and its outputs.
 pub fn roots(outputs: &[v1::FileEntry]) -> Listing {
-    let root = |name: &str| {
+    let directory_row = |name: &str| {
         row(&v1::FileEntry {
             name: name.into(),
             kind: v1::FileKind::Directory.into(),
             ..v1::FileEntry::default()
         })
     };
-    let rows = [root("logs"), root("scratch")].into_iter().chain(outputs.iter().map(row));
+    let rows = [directory_row("logs"), directory_row("scratch")]
+        .into_iter()
+        .chain(outputs.iter().map(row));
     Listing { kind: "File", columns: columns(), rows: rows.collect() }
 }
 
 fn row(entry: &v1::FileEntry) -> Row {
     let is_file = entry.kind() == v1::FileKind::File;
     let size = if is_file { text::bytes(entry.size_bytes) } else { NONE.into() };
-    let at_ms = entry.modified_wall_ms;
-    let changed = if at_ms == 0 { NONE.into() } else { text::moment(at_ms) };
+    let modified_wall_ms = entry.modified_wall_ms;
+    let modified_at =
+        if modified_wall_ms == 0 { NONE.into() } else { text::moment(modified_wall_ms) };
     Row {
-        cells: vec![entry.name.clone(), kind_name(entry).into(), size, changed],
+        cells: vec![entry.name.clone(), kind_name(entry).into(), size, modified_at],
         value: to_value(json::File::from(entry)),
         name: entry.name.clone(),
         tones: Vec::new(),

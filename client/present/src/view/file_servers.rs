@@ -1,4 +1,4 @@
-//! File servers, as people and machines read of them.
+//! The listing and the description of file servers.
 
 use super::facts;
 use crate::json::{self, to_value};
@@ -7,10 +7,10 @@ use crate::text;
 use std::fmt::Write;
 use yard_proto::v1;
 
-/// What stands where there is nothing.
+/// The placeholder for an absent value.
 const NONE: &str = "-";
 
-/// File servers as a list.
+/// The listing of file servers.
 pub fn listing(servers: &[v1::FileServer]) -> Listing {
     let titles = ["NAME", "NODE", "PATH", "STATE", "FREE", "USED BY", "REASON"];
     let columns = titles.map(column).into_iter().chain([column("WORKSPACE").wide()]).collect();
@@ -18,66 +18,75 @@ pub fn listing(servers: &[v1::FileServer]) -> Listing {
 }
 
 fn row(server: &v1::FileServer) -> Row {
-    let (state, tone) = state(server);
-    let or_none = |text: String| if text.is_empty() { NONE.to_string() } else { text };
+    const STATE_COLUMN: usize = 3;
+    let (state_name, tone) = state(server);
+    let or_placeholder = |text: String| if text.is_empty() { NONE.to_string() } else { text };
     Row {
         cells: vec![
             server.name.clone(),
             server.node.clone(),
             server.directory.clone(),
-            state.into(),
-            or_none(room(server)),
-            or_none(users(server)),
-            or_none(server.problem.clone()),
+            state_name.into(),
+            or_placeholder(room(server)),
+            or_placeholder(users(server)),
+            or_placeholder(server.problem.clone()),
             server.workspace.clone(),
         ],
         value: to_value(json::FileServer::from(server)),
         name: server.name.clone(),
-        tones: vec![(3, tone)],
+        tones: vec![(STATE_COLUMN, tone)],
     }
 }
 
 pub(crate) fn state(server: &v1::FileServer) -> (&'static str, Tone) {
-    match (server.problem.is_empty(), server.starts) {
-        (true, _) => ("Serving", Tone::Good),
-        (false, true) => ("Starting", Tone::Busy),
-        (false, false) => ("Away", Tone::Bad),
+    if server.problem.is_empty() {
+        ("Serving", Tone::Good)
+    } else if server.starts {
+        ("Starting", Tone::Busy)
+    } else {
+        ("Away", Tone::Bad)
     }
 }
 
+/// The free space and the capacity, such as `1TiB of 4TiB`; empty if the capacity is unknown.
 fn room(server: &v1::FileServer) -> String {
     match server.bytes {
         0 => String::new(),
-        bytes => format!("{} of {}", text::bytes(server.free_bytes), text::bytes(bytes)),
+        capacity_bytes => {
+            format!("{} of {}", text::bytes(server.free_bytes), text::bytes(capacity_bytes))
+        }
     }
 }
 
-/// Jobs by their ids, then pools: `812, 813 and 4 others; pool gpu`.
+/// Lists the jobs and pools that mount the server: `812, 813 and 4 others; pool gpu`.
 fn users(server: &v1::FileServer) -> String {
     let mut out: String =
         server.job_ids.iter().map(u64::to_string).collect::<Vec<String>>().join(", ");
-    let others = (server.jobs as usize).saturating_sub(server.job_ids.len());
-    // Writing to memory does not fail.
-    let _ = match (others, out.is_empty()) {
-        (0, _) => Ok(()),
-        (_, true) => write!(out, "{others} jobs"),
-        (_, false) => write!(out, " and {others} others"),
-    };
+    let unlisted_count = (server.jobs as usize).saturating_sub(server.job_ids.len());
+    // Writing to a String never fails.
+    if unlisted_count > 0 {
+        let _ = if out.is_empty() {
+            write!(out, "{unlisted_count} jobs")
+        } else {
+            write!(out, " and {unlisted_count} others")
+        };
+    }
     for pool in &server.pools {
-        let gap = if out.is_empty() { "" } else { "; " };
-        let _ = write!(out, "{gap}pool {pool}");
+        let separator = if out.is_empty() { "" } else { "; " };
+        let _ = write!(out, "{separator}pool {pool}");
     }
     out
 }
 
-/// One for people.
+/// Describes one file server, with a line per property.
 pub fn describe(server: &v1::FileServer) -> String {
+    let (state_name, _tone) = state(server);
     facts(&[
         ("name", server.name.clone()),
         ("workspace", server.workspace.clone()),
         ("node", server.node.clone()),
         ("path", server.directory.clone()),
-        ("state", state(server).0.into()),
+        ("state", state_name.into()),
         ("reason", server.problem.clone()),
         ("free", room(server)),
         ("jobs may", if server.read_only { "read" } else { "read and write" }.into()),
@@ -85,19 +94,23 @@ pub fn describe(server: &v1::FileServer) -> String {
     ])
 }
 
-/// What a node serves, a line each.
-pub(super) fn lines(served: &[v1::ServedDirectory]) -> String {
-    let line = |one: &v1::ServedDirectory| {
-        let state = match (one.problem.as_str(), one.bytes) {
+/// A line for each directory that a node serves.
+pub(super) fn lines(served_directories: &[v1::ServedDirectory]) -> String {
+    let to_line = |served: &v1::ServedDirectory| {
+        let status_suffix = match (served.problem.as_str(), served.bytes) {
             ("", 0) => String::new(),
-            ("", bytes) => {
-                format!(", {} of {} free", text::bytes(one.free_bytes), text::bytes(bytes))
+            ("", capacity_bytes) => {
+                format!(
+                    ", {} of {} free",
+                    text::bytes(served.free_bytes),
+                    text::bytes(capacity_bytes)
+                )
             }
             (problem, _) => format!(": {problem}"),
         };
-        text::harmless(&format!("serves  {}{state}", one.directory)) + "\n"
+        text::harmless(&format!("serves  {}{status_suffix}", served.directory)) + "\n"
     };
-    served.iter().map(line).collect()
+    served_directories.iter().map(to_line).collect()
 }
 
 #[cfg(test)]
@@ -107,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_list_says_how_each_is_and_who_has_it() {
-        let well = v1::FileServer {
+        let healthy_server = v1::FileServer {
             workspace: "default".into(),
             name: "data".into(),
             node: "n1".into(),
@@ -119,35 +132,36 @@ mod tests {
             pools: vec!["gpu".into()],
             ..v1::FileServer::default()
         };
-        let away = v1::FileServer {
+        let unavailable_server = v1::FileServer {
             name: "old".into(),
             problem: "n2 is Lost".into(),
             job_ids: Vec::new(),
             jobs: 1,
             pools: Vec::new(),
             bytes: 0,
-            ..well.clone()
+            ..healthy_server.clone()
         };
-        let csv = listing(&[well.clone(), away]).render(Format::Csv);
+        let csv = listing(&[healthy_server.clone(), unavailable_server]).render(Format::Csv);
         let expected = "name,node,path,state,free,used by,reason,workspace\n\
                         data,n1,/srv/data,Serving,1TiB of 4TiB,\"8, 9 and 10 others; pool gpu\",-,\
                         default\n\
                         old,n1,/srv/data,Away,-,1 jobs,n2 is Lost,default\n";
         assert_eq!(csv, expected);
-        assert!(describe(&well).contains("read and write"));
+        assert!(describe(&healthy_server).contains("read and write"));
     }
 
     #[test]
     fn a_node_says_what_it_serves() {
-        let one = v1::ServedDirectory {
+        let healthy_directory = v1::ServedDirectory {
             directory: "/srv/data".into(),
             bytes: 4 << 30,
             free_bytes: 1 << 30,
             ..v1::ServedDirectory::default()
         };
-        let away = v1::ServedDirectory { problem: "its disk is full".into(), ..one.clone() };
+        let full_directory =
+            v1::ServedDirectory { problem: "its disk is full".into(), ..healthy_directory.clone() };
         let expected =
             "serves  /srv/data, 1GiB of 4GiB free\nserves  /srv/data: its disk is full\n";
-        assert_eq!(lines(&[one, away]), expected);
+        assert_eq!(lines(&[healthy_directory, full_directory]), expected);
     }
 }

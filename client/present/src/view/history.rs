@@ -6,12 +6,14 @@ use crate::text::{self, NONE};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
+/// The length of the bar of the largest row of a usage report, in characters.
 const BAR_COLUMNS: f64 = 20.0;
 
-/// Audit records.
+/// The listing of audit records.
 #[must_use]
 pub fn audit(records: &[v1::AuditRecord]) -> Listing {
-    let row = |record: &v1::AuditRecord| {
+    const RESULT_COLUMN: usize = 5;
+    let to_row = |record: &v1::AuditRecord| {
         let v1::AuditRecord { wall_ms, user, action, object, detail, error } = record;
         let result = if error.is_empty() { "ok".into() } else { format!("rejected: {error}") };
         Row {
@@ -25,14 +27,14 @@ pub fn audit(records: &[v1::AuditRecord]) -> Listing {
             ],
             value: to_value(json::AuditRecord::from(record)),
             name: text::harmless(object),
-            tones: Vec::from_iter((!error.is_empty()).then_some((5, Tone::Bad))),
+            tones: Vec::from_iter((!error.is_empty()).then_some((RESULT_COLUMN, Tone::Bad))),
         }
     };
     let columns = ["TIME", "USER", "ACTION", "OBJECT", "DETAIL", "RESULT"].map(column).into();
-    Listing { kind: "AuditRecord", columns, rows: records.iter().map(row).collect() }
+    Listing { kind: "AuditRecord", columns, rows: records.iter().map(to_row).collect() }
 }
 
-/// The rows of a usage report, sorted by GPU-hours and then by CPU-hours.
+/// The rows of a usage report, in descending order of GPU-hours and then of CPU-hours.
 #[must_use]
 pub fn largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
     let mut rows = Vec::from_iter(rows);
@@ -44,82 +46,100 @@ pub fn largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
     rows
 }
 
-/// A usage report, the largest rows first. `group` is the title of the first column.
+/// The listing of a usage report, with the largest rows first. `group` is the title of the first
+/// column. Except in CSV, the last column is a bar that compares the rows.
 #[must_use]
 pub fn usage(group: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
-    let rows = largest_first(rows).into_iter().map(|row| (row, row.amounts.unwrap_or_default()));
-    let rows: Vec<_> = rows.collect();
-    let largest = rows.first().map(|(_, amounts)| *amounts).unwrap_or_default();
-    let size =
-        |it: v1::UsageAmounts| if largest.gpu_hours > 0.0 { it.gpu_hours } else { it.cpu_hours };
+    const BAR_COLUMN_INDEX: usize = 7;
+    let sorted_rows = largest_first(rows);
+    let largest_amounts = sorted_rows.first().and_then(|row| row.amounts).unwrap_or_default();
+    // The bars compare GPU-hours, or CPU-hours if no row has used a GPU.
+    let bar_hours = |amounts: v1::UsageAmounts| {
+        if largest_amounts.gpu_hours > 0.0 { amounts.gpu_hours } else { amounts.cpu_hours }
+    };
     let is_csv = format == Format::Csv;
-    let none = if is_csv { "" } else { NONE };
-    let name = |name: &str| if name.is_empty() { none } else { name }.to_string();
-    let amount = |it: Option<f64>| {
-        it.map_or(none.into(), |it| format!("{it:.*}", if is_csv { 6 } else { 2 }))
+    let placeholder = if is_csv { "" } else { NONE };
+    let decimal_places: usize = if is_csv { 6 } else { 2 };
+    let name_cell = |name: &str| if name.is_empty() { placeholder } else { name }.to_string();
+    let amount_cell = |amount: Option<f64>| {
+        amount.map_or(placeholder.into(), |amount| format!("{amount:.decimal_places$}"))
     };
-    let percent = |it: Option<f64>| {
-        it.filter(|_| !is_csv).map_or(amount(it), |it| format!("{:.0}%", 100.0 * it))
+    // A table shows a fraction as a percentage, and CSV as a plain number.
+    let fraction_cell = |fraction: Option<f64>| match fraction {
+        Some(fraction) if !is_csv => format!("{:.0}%", 100.0 * fraction),
+        _ => amount_cell(fraction),
     };
-    let share = |part: f64, whole: f64| (whole > 0.0).then(|| (part / whole).min(1.0));
-    let row = |(row, it): (&v1::UsageReportRow, v1::UsageAmounts)| {
-        let lost =
-            share(it.lost_gpu_hours, it.gpu_hours).or(share(it.lost_cpu_hours, it.cpu_hours));
-        let idle = share(it.idle_gpu_hours, it.gpu_hours);
-        let cost = (it.priced_cpu_hours > 0.0).then_some(it.cost);
+    let fraction_of = |part: f64, whole: f64| (whole > 0.0).then(|| (part / whole).min(1.0));
+    let to_row = |row: &v1::UsageReportRow| {
+        let amounts = row.amounts.unwrap_or_default();
+        let lost_fraction = fraction_of(amounts.lost_gpu_hours, amounts.gpu_hours)
+            .or(fraction_of(amounts.lost_cpu_hours, amounts.cpu_hours));
+        let idle_fraction = fraction_of(amounts.idle_gpu_hours, amounts.gpu_hours);
+        let cost = (amounts.priced_cpu_hours > 0.0).then_some(amounts.cost);
         let mut cells = vec![
-            name(&row.name),
-            name(&row.gpu_model),
-            amount(Some(it.gpu_hours)),
-            amount(Some(it.cpu_hours)),
-            amount(cost),
-            percent(lost),
-            percent(idle),
+            name_cell(&row.name),
+            name_cell(&row.gpu_model),
+            amount_cell(Some(amounts.gpu_hours)),
+            amount_cell(Some(amounts.cpu_hours)),
+            amount_cell(cost),
+            fraction_cell(lost_fraction),
+            fraction_cell(idle_fraction),
         ];
-        let bar = share(size(it), size(largest)).unwrap_or(0.0) * BAR_COLUMNS;
-        cells.extend((!is_csv).then(|| "█".repeat(bar.round() as usize)));
+        let bar_fraction =
+            fraction_of(bar_hours(amounts), bar_hours(largest_amounts)).unwrap_or(0.0);
+        let bar_length = (bar_fraction * BAR_COLUMNS).round() as usize;
+        cells.extend((!is_csv).then(|| "█".repeat(bar_length)));
         let value = to_value(json::Usage::from(row));
-        Row { cells, value, name: row.name.clone(), tones: vec![(7, Tone::Busy)] }
+        Row { cells, value, name: row.name.clone(), tones: vec![(BAR_COLUMN_INDEX, Tone::Busy)] }
     };
     let mut columns = vec![column(group.to_uppercase()), column("GPU")];
     columns.extend(
         ["GPU-HOURS", "CPU-HOURS", "COST", "LOST", "IDLE"].map(|title| column(title).right()),
     );
     columns.extend((!is_csv).then(|| column("")));
-    Listing { kind: "Usage", columns, rows: rows.into_iter().map(row).collect() }
+    Listing { kind: "Usage", columns, rows: sorted_rows.into_iter().map(to_row).collect() }
 }
 
-/// What the reader of a usage report has to know about it.
+/// The lines below a usage report: its period, and a note if some of the usage has no price.
 #[must_use]
 pub fn usage_notes(report: &v1::UsageReportResponse) -> Vec<String> {
     let since = text::moment(report.since_wall_ms);
     let until = text::moment(report.until_wall_ms);
     let mut notes = vec![format!("from {since} to {until}")];
-    let is_partial = |it: v1::UsageAmounts| {
-        it.priced_cpu_hours > 0.0 && it.priced_cpu_hours < 0.999 * it.cpu_hours
+    // The factor 0.999 allows for rounding errors in the sums.
+    let is_partly_priced = |amounts: v1::UsageAmounts| {
+        amounts.priced_cpu_hours > 0.0 && amounts.priced_cpu_hours < 0.999 * amounts.cpu_hours
     };
-    if report.rows.iter().filter_map(|row| row.amounts).any(is_partial) {
+    if report.rows.iter().filter_map(|row| row.amounts).any(is_partly_priced) {
         notes.push("note: the cost leaves out nodes without a price; see --by pool".into());
     }
     notes
 }
 
-/// Experiments.
+/// The listing of experiments.
 #[must_use]
-pub fn experiments(all: &[v1::ExperimentSummary]) -> Listing {
-    let row = |it: &v1::ExperimentSummary| {
-        let counts =
-            [it.jobs, it.unfinished_jobs, it.failed_jobs, it.last_job_id].map(|n| n.to_string());
+pub fn experiments(experiments: &[v1::ExperimentSummary]) -> Listing {
+    let to_row = |experiment: &v1::ExperimentSummary| {
+        let number_cells = [
+            experiment.jobs,
+            experiment.unfinished_jobs,
+            experiment.failed_jobs,
+            experiment.last_job_id,
+        ]
+        .map(|number| number.to_string());
         Row {
-            cells: [it.name.clone(), it.workspace.clone()].into_iter().chain(counts).collect(),
-            value: to_value(json::Experiment::from(it)),
-            name: it.name.clone(),
+            cells: [experiment.name.clone(), experiment.workspace.clone()]
+                .into_iter()
+                .chain(number_cells)
+                .collect(),
+            value: to_value(json::Experiment::from(experiment)),
+            name: experiment.name.clone(),
             tones: Vec::new(),
         }
     };
     let mut columns = vec![column("NAME"), column("WORKSPACE")];
     columns.extend(["JOBS", "UNFINISHED", "FAILED", "LAST"].map(|title| column(title).right()));
-    Listing { kind: "Experiment", columns, rows: all.iter().map(row).collect() }
+    Listing { kind: "Experiment", columns, rows: experiments.iter().map(to_row).collect() }
 }
 
 /// A job of an experiment, or one task of an array.
@@ -127,27 +147,29 @@ pub fn experiments(all: &[v1::ExperimentSummary]) -> Listing {
 pub struct Run<'a> {
     /// The job.
     pub job: &'a v1::Job,
-    /// The index and state of the task.
+    /// For a task of an array: its index, and its state as a `v1::TaskState` number.
     pub task: Option<(u32, i32)>,
     /// The task's sweep parameters.
     pub parameters: BTreeMap<String, String>,
 }
 
-/// A row per run, with a column per parameter.
+/// The listing of an experiment's runs, with a column per parameter.
 #[must_use]
 pub fn runs(runs: &[Run<'_>]) -> Listing {
-    let names: BTreeSet<&String> = runs.iter().flat_map(|run| run.parameters.keys()).collect();
-    let row = |Run { job, task, parameters }: &Run<'_>| {
-        let name = task.map_or(job.id.to_string(), |(task, _)| format!("{}[{task}]", job.id));
+    let parameter_names: BTreeSet<&String> =
+        runs.iter().flat_map(|run| run.parameters.keys()).collect();
+    let to_row = |Run { job, task, parameters }: &Run<'_>| {
+        let task_index = task.map(|(index, _)| index);
+        let name = task_index.map_or(job.id.to_string(), |index| format!("{}[{index}]", job.id));
         let state = task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
-        let submitted = job.submitted.unwrap_or_default();
+        let submitted_at = job.submitted.unwrap_or_default();
         let value = to_value(json::Run {
             job: job.id,
-            task: task.map(|(task, _)| task),
+            task: task_index,
             name: job.name.clone(),
             owner: job.owner.clone(),
             state: state.clone(),
-            submitted: (&submitted).into(),
+            submitted: (&submitted_at).into(),
             parameters: parameters.clone(),
         });
         let mut cells = vec![
@@ -155,12 +177,14 @@ pub fn runs(runs: &[Run<'_>]) -> Listing {
             job.name.clone(),
             job.owner.clone(),
             state,
-            text::moment(submitted.wall_ms),
+            text::moment(submitted_at.wall_ms),
         ];
-        cells.extend(names.iter().map(|name| parameters.get(*name).cloned().unwrap_or_default()));
+        cells.extend(
+            parameter_names.iter().map(|name| parameters.get(*name).cloned().unwrap_or_default()),
+        );
         Row { value, cells, name, tones: Vec::new() }
     };
     let mut columns = Vec::from(["RUN", "NAME", "OWNER", "STATE", "SUBMITTED"].map(column));
-    columns.extend(names.iter().map(|name| column(name.to_string())));
-    Listing { kind: "Run", columns, rows: runs.iter().map(row).collect() }
+    columns.extend(parameter_names.iter().map(|name| column(name.to_string())));
+    Listing { kind: "Run", columns, rows: runs.iter().map(to_row).collect() }
 }

@@ -1,26 +1,28 @@
-//! Images: those of a node, those of a job, and how far one has come.
+//! Container images: the nodes' cached images, warnings about a pool's images, a job's pinned
+//! digests, and a progress bar for transfers.
 
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, column};
 use crate::text;
 use yard_proto::v1;
 
-/// Characters of a bar.
+/// The width of a progress bar, in characters.
 const BAR: u64 = 20;
 
-/// The images of nodes as a list.
+/// The listing of cached images, from pairs of a node's name and an image.
 pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
-    let row = |(node, image): &(String, v1::NodeImage)| {
-        let ago = text::duration(now_wall_ms.saturating_sub(image.used_wall_ms));
-        let used = if image.in_use { "now".into() } else { format!("{ago} ago") };
+    const SHORT_DIGEST_LEN: usize = 12;
+    let to_row = |(node, image): &(String, v1::NodeImage)| {
+        let idle_time = text::duration(now_wall_ms.saturating_sub(image.used_wall_ms));
+        let last_use = if image.in_use { "now".into() } else { format!("{idle_time} ago") };
         Row {
             cells: vec![
                 node.clone(),
                 text::harmless(&image.reference),
-                image.digest.trim_start_matches("sha256:").chars().take(12).collect(),
+                image.digest.trim_start_matches("sha256:").chars().take(SHORT_DIGEST_LEN).collect(),
                 image.layers.to_string(),
                 text::bytes(image.size_bytes),
-                if image.preloaded { format!("{used}, preloaded") } else { used },
+                if image.preloaded { format!("{last_use}, preloaded") } else { last_use },
             ],
             value: to_value(json::NodeImage {
                 node: node.clone(),
@@ -44,12 +46,12 @@ pub fn list(images: &[(String, v1::NodeImage)], now_wall_ms: u64) -> Listing {
         column("SIZE").right(),
         column("USED"),
     ];
-    Listing { kind: "Image", columns, rows: images.iter().map(row).collect() }
+    Listing { kind: "Image", columns, rows: images.iter().map(to_row).collect() }
 }
 
 /// A warning for each image of a pool that some of its nodes cannot use.
 pub fn pool_warnings(pool: &v1::Pool) -> Vec<String> {
-    let warning = |status: &v1::PoolImageStatus| {
+    let to_warning = |status: &v1::PoolImageStatus| {
         text::harmless(&format!(
             "warning: the image {} of pool {} is unusable on {} of {}\n  {}: {}",
             status.reference,
@@ -60,24 +62,24 @@ pub fn pool_warnings(pool: &v1::Pool) -> Vec<String> {
             status.problem
         ))
     };
-    pool.image_status.iter().filter(|status| status.failed_nodes > 0).map(warning).collect()
+    pool.image_status.iter().filter(|status| status.failed_nodes > 0).map(to_warning).collect()
 }
 
-/// What a job has run, for people: the last first.
+/// Lists the digests to which a job's image was pinned, newest first.
 pub(super) fn line(digests: &[v1::ImageDigest]) -> String {
-    let each = digests.iter().rev().map(|one| match digests.len() {
-        1 => one.digest.clone(),
-        _ => format!("{} from attempt {}", one.digest, one.first_attempt),
+    let descriptions = digests.iter().rev().map(|pin| match digests.len() {
+        1 => pin.digest.clone(),
+        _ => format!("{} from attempt {}", pin.digest, pin.first_attempt),
     });
-    each.collect::<Vec<_>>().join("; before: ")
+    descriptions.collect::<Vec<_>>().join("; before: ")
 }
 
-/// `[#######-------------] 3.1 of 8.2 GiB`.
+/// A progress bar with the transferred and the total size: `[#######-------------] 3.1 of 8.2GiB`.
 pub fn progress(done_bytes: u64, total_bytes: u64) -> String {
-    let filled = (done_bytes.saturating_mul(BAR) / total_bytes.max(1)).min(BAR) as usize;
-    let bar = "#".repeat(filled) + &"-".repeat(BAR as usize - filled);
-    let done = text::bytes(done_bytes);
-    let total = text::bytes(total_bytes);
-    let unit = total.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-    format!("[{bar}] {} of {total}", done.strip_suffix(unit).unwrap_or(&done))
+    let filled_width = (done_bytes.saturating_mul(BAR) / total_bytes.max(1)).min(BAR) as usize;
+    let bar = "#".repeat(filled_width) + &"-".repeat(BAR as usize - filled_width);
+    let done_size = text::bytes(done_bytes);
+    let total_size = text::bytes(total_bytes);
+    let unit = total_size.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    format!("[{bar}] {} of {total_size}", done_size.strip_suffix(unit).unwrap_or(&done_size))
 }

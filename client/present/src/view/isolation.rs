@@ -1,4 +1,5 @@
-//! Isolation: what becomes of ranks whose machine is not heard.
+//! Describes isolation, which decides what happens to ranks on a partitioned node, and an attempt's
+//! unreachable nodes.
 
 use super::report::{self, Block};
 use crate::json::{self, to_value};
@@ -7,50 +8,59 @@ use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
-/// A class with its bound; none: the cluster does not tell it.
+/// Describes an isolation class with its time limit: `cut_off_ms` is how long ranks may keep
+/// running on a partitioned node. `None` if that is 0, which means that the cluster did not report
+/// it.
 pub fn bound(class: i32, cut_off_ms: u64) -> Option<String> {
-    let name = text::isolation(class).to_lowercase();
-    let span = text::duration(cut_off_ms);
-    (cut_off_ms > 0)
-        .then(|| format!("{name}; on a partitioned node, ranks are killed within {span}"))
+    let class_name = text::isolation(class).to_lowercase();
+    let time_limit = text::duration(cut_off_ms);
+    (cut_off_ms > 0).then(|| {
+        format!("{class_name}; on a partitioned node, ranks are killed within {time_limit}")
+    })
 }
 
-/// What a pool has set of it, as lines.
+/// A line for each isolation setting that a pool has: the default class, the fence time and the
+/// network restrictions.
 pub fn of_pool(pool: &v1::Pool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
-    let class = (settings.isolation != 0).then(|| text::isolation(settings.isolation));
-    let class =
-        class.map(|class| format!("jobs that do not set isolation are {}\n", class.to_lowercase()));
-    let fence = settings.fence_ms.map(text::duration);
-    let fence =
-        fence.map(|span| format!("fenced ranks on a partitioned node are killed within {span}\n"));
-    let networks = settings.networks.clone().map(|it| Policy { allow: it.allow, deny: it.deny });
-    class.into_iter().chain(fence).chain(networks.map(|it| format!("jobs {it}\n"))).collect()
+    let class_name = (settings.isolation != 0).then(|| text::isolation(settings.isolation));
+    let class_line = class_name
+        .map(|name| format!("jobs that do not set isolation are {}\n", name.to_lowercase()));
+    let fence_line = settings.fence_ms.map(text::duration).map(|fence_time| {
+        format!("fenced ranks on a partitioned node are killed within {fence_time}\n")
+    });
+    let network_policy = settings
+        .networks
+        .clone()
+        .map(|networks| Policy { allow: networks.allow, deny: networks.deny });
+    let network_line = network_policy.map(|policy| format!("jobs {policy}\n"));
+    class_line.into_iter().chain(fence_line).chain(network_line).collect()
 }
 
-/// The unreachable nodes of an attempt, as lines of `why`.
-pub fn unheard(unheard: &v1::UnheardNodes) -> String {
-    report::render(&unreachable_nodes(unheard))
+/// The unreachable nodes of an attempt, as lines of `yard why`.
+pub fn unheard(unreachable: &v1::UnheardNodes) -> String {
+    report::render(&unreachable_nodes(unreachable))
 }
 
-pub(super) fn unreachable_nodes(unheard: &v1::UnheardNodes) -> [Block; 3] {
-    let names: Vec<String> = unheard.nodes.iter().map(|name| text::harmless(name)).collect();
-    let more = (unheard.count as usize).saturating_sub(names.len());
-    let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
-    let list = names.join(", ");
-    let why = text::harmless(&unheard.text);
+pub(super) fn unreachable_nodes(unreachable: &v1::UnheardNodes) -> [Block; 3] {
+    let names: Vec<String> = unreachable.nodes.iter().map(|name| text::harmless(name)).collect();
+    let unlisted_count = (unreachable.count as usize).saturating_sub(names.len());
+    let unlisted_suffix =
+        if unlisted_count > 0 { format!(" and {unlisted_count} more") } else { String::new() };
+    let name_list = names.join(", ");
+    let explanation = text::harmless(&unreachable.text);
     let hint = format!(
         "if you are sure that they are powered off: yard node confirm-dead {}",
         names.join(" ")
     );
     [
-        Block::Detail(format!("unreachable: {list}{rest}")),
-        Block::Subdetail(why),
+        Block::Detail(format!("unreachable: {name_list}{unlisted_suffix}")),
+        Block::Subdetail(explanation),
         Block::Subdetail(hint),
     ]
 }
 
 /// The unreachable nodes of an attempt, as JSON.
-pub fn unheard_value(unheard: &v1::UnheardNodes) -> Value {
-    to_value(json::UnreachableNodes::from(unheard))
+pub fn unheard_value(unreachable: &v1::UnheardNodes) -> Value {
+    to_value(json::UnreachableNodes::from(unreachable))
 }

@@ -1,4 +1,4 @@
-//! Jobs, tasks and attempts.
+//! The listings and descriptions of jobs, tasks and attempts.
 
 use super::facts;
 use crate::json::{self, to_value};
@@ -9,12 +9,18 @@ use yard_common::id::TaskRange;
 use yard_common::spec::confidential::{HIDDEN, is_confidential};
 use yard_proto::v1;
 
-/// Rows of parameters that a description shows.
+/// A description shows the rows of `array.each` only if there are at most this many.
 const ROWS_SHOWN: usize = 10;
-/// Metrics that `show` lists.
+/// The maximum number of metrics that `yard show` lists.
 const METRICS_SHOWN: usize = 12;
+/// The number of hexadecimal digits of an abbreviated hash.
+const SHORT_HASH_LEN: usize = 12;
 
-/// Jobs as a list.
+// Indices into the columns of `listing`.
+const STATE_COLUMN: usize = 2;
+const REASON_COLUMN: usize = 3;
+
+/// The listing of jobs.
 pub fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
     let columns = vec![
         column("ID").right(),
@@ -35,7 +41,7 @@ pub fn listing(jobs: &[v1::Job], now: &v1::Stamp) -> Listing {
     Listing { kind: "Job", columns, rows: jobs.iter().map(|job| row(job, now)).collect() }
 }
 
-/// One job as a row of a list.
+/// One job as a row of [`listing`].
 pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
     let state = text::job_state(job.state);
     let cells = vec![
@@ -54,14 +60,14 @@ pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
         if job.is_array { counts(job) } else { NONE.into() },
         on(job),
     ];
-    let mut tones = vec![(2, tone(job.state))];
+    let mut tones = vec![(STATE_COLUMN, tone(job.state))];
     if is_silent(job) {
-        tones.push((3, Tone::Bad));
+        tones.push((REASON_COLUMN, Tone::Bad));
     }
     Row { cells, value: value(job), name: job.id.to_string(), tones }
 }
 
-/// How a state looks.
+/// The color of a job state.
 fn tone(state: i32) -> Tone {
     match v1::JobState::try_from(state) {
         Ok(v1::JobState::Running | v1::JobState::Preparing) => Tone::Busy,
@@ -72,78 +78,87 @@ fn tone(state: i32) -> Tone {
     }
 }
 
-/// Whether an attempt of it runs that does nothing.
+/// Whether the job is running and has a stalled attempt.
 fn is_silent(job: &v1::Job) -> bool {
     job.state == v1::JobState::Running as i32 && job.silent_attempts > 0
 }
 
-/// Why it waits, that it does nothing, or why it ended.
+/// The `REASON/CAUSE` cell: the job's stall, its pending reason, or its exit cause. The duration of
+/// a stall is included only if `now` is given.
 pub fn why(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     if is_silent(job) {
-        let many = match job.silent_attempts {
+        let count_prefix = match job.silent_attempts {
             1 => String::new(),
             count => format!("{count} "),
         };
-        let since = job.silent_cluster_ms.zip(now);
-        let span = since.map(|(since, now)| now.cluster_ms.saturating_sub(since));
-        let span = span.map_or(String::new(), |ms| format!(" {}", text::duration(ms)));
-        return format!("{many}silent{span}");
+        let stall_duration_ms = job
+            .silent_cluster_ms
+            .zip(now)
+            .map(|(stalled_at_ms, now)| now.cluster_ms.saturating_sub(stalled_at_ms));
+        let duration_suffix = stall_duration_ms
+            .map_or(String::new(), |duration_ms| format!(" {}", text::duration(duration_ms)));
+        return format!("{count_prefix}silent{duration_suffix}");
     }
-    if let Some(brief) = job.pool_wait.as_ref().and_then(super::pool_wait::brief) {
-        return brief;
+    if let Some(pool_wait_summary) = job.pool_wait.as_ref().and_then(super::pool_wait::brief) {
+        return pool_wait_summary;
     }
-    let waits = job.reason != v1::PendingReason::Unspecified as i32;
-    match (&job.cause, waits) {
-        (_, true) => text::reason(job.reason),
-        (Some(cause), false) => text::cause_code(cause),
-        (None, false) => NONE.into(),
+    let is_pending = job.reason != v1::PendingReason::Unspecified as i32;
+    if is_pending {
+        text::reason(job.reason)
+    } else {
+        job.cause.as_ref().map_or(NONE.into(), text::cause_code)
     }
 }
 
-/// State and what explains it, in one breath: `Queued (Resources)`.
+/// The job's state with its reason, such as `Queued (Resources)`, followed by an array's task
+/// counts.
 pub fn summary(job: &v1::Job) -> String {
-    let tasks = if job.is_array { format!(": {}", counts(job)) } else { String::new() };
-    format!("{}{tasks}", explained(job, None))
+    let counts_suffix = if job.is_array { format!(": {}", counts(job)) } else { String::new() };
+    format!("{}{counts_suffix}", explained(job, None))
 }
 
-/// Its state, with the pending reason or the cause.
+/// The job's state, with its stall, pending reason or exit cause in parentheses.
 pub fn explained(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     let state = text::job_state(job.state);
     match why(job, now).as_str() {
         NONE => state,
-        why => format!("{state} ({})", text::with_signal_name(why)),
+        reason => format!("{state} ({})", text::with_signal_name(reason)),
     }
 }
 
-/// Nodes and the GPUs of each: `4x8`; without GPUs: `4`.
+/// The node count and the per-node GPUs: `4x8`, or `4` without GPUs. An elastic job has a range of
+/// nodes: `2..4x8`.
 fn size(job: &v1::Job) -> String {
-    let least = job.nodes.max(1);
-    let nodes = match job.groups.iter().map(|group| group.nodes_max).sum::<u32>() {
-        most if most > least => format!("{least}..{most}"),
-        _ => least.to_string(),
+    let nodes_min = job.nodes.max(1);
+    let nodes_max: u32 = job.groups.iter().map(|group| group.nodes_max).sum();
+    let nodes = if nodes_max > nodes_min {
+        format!("{nodes_min}..{nodes_max}")
+    } else {
+        nodes_min.to_string()
     };
-    match job.gpu_parts / u64::from(least) {
+    match job.gpu_parts / u64::from(nodes_min) {
         0 => nodes,
-        parts => format!("{nodes}x{}", text::gpus(parts)),
+        gpu_parts_per_node => format!("{nodes}x{}", text::gpus(gpu_parts_per_node)),
     }
 }
 
-/// Since when it is there, or how long ago it ended.
+/// The time since the job finished or, if it is unfinished, since its submission.
 pub fn age(job: &v1::Job, now: &v1::Stamp) -> String {
-    let since = job.ended.as_ref().or(job.submitted.as_ref());
-    since.map_or(NONE.into(), |since| text::duration(now.wall_ms.saturating_sub(since.wall_ms)))
+    let age_origin = job.ended.as_ref().or(job.submitted.as_ref());
+    age_origin
+        .map_or(NONE.into(), |stamp| text::duration(now.wall_ms.saturating_sub(stamp.wall_ms)))
 }
 
-/// How long it may still run.
+/// The remaining time until the earliest deadline of the job's attempts, if it has one.
 pub fn left(job: &v1::Job, now: &v1::Stamp) -> Option<String> {
-    let deadline = job.deadline_cluster_ms?;
-    Some(text::duration(deadline.saturating_sub(now.cluster_ms)))
+    let deadline_at_ms = job.deadline_cluster_ms?;
+    Some(text::duration(deadline_at_ms.saturating_sub(now.cluster_ms)))
 }
 
-/// How many tasks are in which state: `3 queued, 2 running of 10`.
+/// The number of tasks in each state: `3 queued, 2 running of 10`.
 pub fn counts(job: &v1::Job) -> String {
     let Some(counts) = &job.counts else { return job.task_count.to_string() };
-    let named = [
+    let counts_by_state = [
         ("blocked", counts.blocked),
         ("queued", counts.queued),
         ("backoff", counts.backoff),
@@ -154,33 +169,42 @@ pub fn counts(job: &v1::Job) -> String {
         ("failed", counts.failed),
         ("cancelled", counts.cancelled),
     ];
-    let some = named.iter().filter(|(_, count)| *count > 0);
-    let texts: Vec<String> = some.map(|(name, count)| format!("{count} {name}")).collect();
+    let nonzero_counts = counts_by_state.iter().filter(|(_, count)| *count > 0);
+    let texts: Vec<String> =
+        nonzero_counts.map(|(state, count)| format!("{count} {state}")).collect();
     format!("{} of {}", texts.join(", "), job.task_count)
 }
 
-/// Where it runs.
+/// The `ON` cell: the first few nodes that are allocated to the job, and the number of the others.
 pub fn on(job: &v1::Job) -> String {
-    let more = (job.nodes_held_count as usize).saturating_sub(job.nodes_held.len());
-    match (job.nodes_held.is_empty(), more) {
-        (true, 0) => NONE.into(),
-        (_, 0) => job.nodes_held.join(","),
-        (_, more) => format!("{} and {more} more", job.nodes_held.join(",")),
+    let unlisted_count = (job.nodes_held_count as usize).saturating_sub(job.nodes_held.len());
+    if unlisted_count > 0 {
+        format!("{} and {unlisted_count} more", job.nodes_held.join(","))
+    } else if job.nodes_held.is_empty() {
+        NONE.into()
+    } else {
+        job.nodes_held.join(",")
     }
 }
 
-/// The spares that it asks for, and those that it holds.
+/// Describes the job's spare nodes: those that it holds, and how many it requests if it holds
+/// fewer.
 pub(super) fn spares(job: &v1::Job) -> String {
-    let held = job.spares_held_count;
-    let wanted = job.spares.saturating_mul(job.allocations);
-    let more = if held as usize > job.spares_held.len() { ",..." } else { "" };
-    let names = job.spares_held.join(",") + more;
-    match (job.spares, held) {
-        (0, _) => String::new(),
-        (spares, _) if wanted == 0 => spares.to_string(),
-        (_, 0) => format!("0 of {wanted}; spares use only nodes that no other job is waiting for"),
-        _ if held < wanted => format!("{held} of {wanted}: {names}"),
-        _ => names,
+    let held_count = job.spares_held_count;
+    // `job.spares` is per allocation, so this is 0 while the job has no allocation.
+    let requested_count = job.spares.saturating_mul(job.allocations);
+    let ellipsis = if held_count as usize > job.spares_held.len() { ",..." } else { "" };
+    let names = job.spares_held.join(",") + ellipsis;
+    if job.spares == 0 {
+        String::new()
+    } else if requested_count == 0 {
+        job.spares.to_string()
+    } else if held_count == 0 {
+        format!("0 of {requested_count}; spares use only nodes that no other job is waiting for")
+    } else if held_count < requested_count {
+        format!("{held_count} of {requested_count}: {names}")
+    } else {
+        names
     }
 }
 
@@ -189,7 +213,8 @@ pub fn value(job: &v1::Job) -> Value {
     to_value(json::Job::from(job))
 }
 
-/// One job for people: what it is, where it is, its timeline, and its spec.
+/// The text of `yard show`: the job's properties, the already rendered `timeline`, and the spec,
+/// which is given as JSON.
 pub fn describe(
     job: &v1::Job,
     spec: &str,
@@ -198,17 +223,21 @@ pub fn describe(
     timeline: &str,
     now: &v1::Stamp,
 ) -> String {
-    let moment = |stamp: &Option<v1::Stamp>| {
+    let format_stamp = |stamp: &Option<v1::Stamp>| {
         stamp.as_ref().map_or(String::new(), |stamp| text::moment(stamp.wall_ms))
     };
-    let because = |reason: &Option<String>| match reason.as_deref() {
+    let reason_or_yes = |reason: &Option<String>| match reason.as_deref() {
         Some("") => "yes".to_string(),
         reason => reason.unwrap_or_default().to_string(),
     };
-    let ran = job
+    let allocation_age = job
         .granted_cluster_ms
-        .map(|since| text::duration(now.cluster_ms - since.min(now.cluster_ms)));
-    let last = job.checkpoint.as_ref().map(|last| super::checkpoint::line(last, job.is_array, now));
+        .map(|granted_at_ms| text::duration(now.cluster_ms.saturating_sub(granted_at_ms)));
+    let checkpoint_line = job
+        .checkpoint
+        .as_ref()
+        .map(|checkpoint| super::checkpoint::line(checkpoint, job.is_array, now));
+    let metrics_line = metrics.map(|metrics| super::metrics::brief(metrics, METRICS_SHOWN));
     let mut out = facts(&[
         ("job", format!("{}  {}", job.id, job.name)),
         ("state", explained(job, Some(now))),
@@ -225,15 +254,15 @@ pub fn describe(
         ("spares", spares(job)),
         ("isolation", super::isolation::bound(job.isolation, job.cut_off_ms).unwrap_or_default()),
         ("progress", metrics.map(super::metrics::progress).unwrap_or_default()),
-        ("metrics", metrics.map(|it| super::metrics::brief(it, METRICS_SHOWN)).unwrap_or_default()),
-        ("checkpoint", last.unwrap_or_default()),
-        ("held", because(&job.held)),
-        ("suspended", because(&job.suspended)),
+        ("metrics", metrics_line.unwrap_or_default()),
+        ("checkpoint", checkpoint_line.unwrap_or_default()),
+        ("held", reason_or_yes(&job.held)),
+        ("suspended", reason_or_yes(&job.suspended)),
         ("cancelled", cancelled(job)),
-        ("submitted", moment(&job.submitted)),
-        ("granted", ran.map_or(String::new(), |ran| format!("{ran} ago"))),
+        ("submitted", format_stamp(&job.submitted)),
+        ("granted", allocation_age.map_or(String::new(), |age| format!("{age} ago"))),
         ("time left", left(job, now).unwrap_or_default()),
-        ("ended", moment(&job.ended)),
+        ("ended", format_stamp(&job.ended)),
         (
             "archived",
             if job.archived { "its logs, outputs and code have expired" } else { "" }.into(),
@@ -251,13 +280,13 @@ pub fn describe(
     out
 }
 
-/// A revision as git shortens it; the `+` of files that differ from it stays.
+/// Abbreviates a Git revision. A trailing `+`, which marks uncommitted changes, is kept.
 fn short(revision: &str) -> String {
-    let hash: String = revision.trim_end_matches('+').chars().take(12).collect();
+    let hash: String = revision.trim_end_matches('+').chars().take(SHORT_HASH_LEN).collect();
     if revision.ends_with('+') { hash + "+" } else { hash }
 }
 
-/// The files that travel with a job, for people.
+/// Describes a job's uploaded code: its hash, file count, size and Git revision.
 pub fn code(code: &v1::CodeRef) -> String {
     let files = text::count(u64::from(code.files), "file");
     let bytes = text::bytes(code.bytes);
@@ -265,7 +294,7 @@ pub fn code(code: &v1::CodeRef) -> String {
         "" => String::new(),
         revision => format!(", git {}", short(revision)),
     };
-    let hash: String = hash(code).chars().take(12).collect();
+    let hash: String = hash(code).chars().take(SHORT_HASH_LEN).collect();
     format!("{hash}: {files}, {bytes}{revision}")
 }
 
@@ -278,27 +307,27 @@ pub(crate) fn hash(code: &v1::CodeRef) -> String {
     code.tree.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Who cancelled it last, and why.
+/// The user who last cancelled the job, and the reason; empty if no user did.
 fn cancelled(job: &v1::Job) -> String {
     match (job.cancelled_by.as_str(), job.cancel_reason.as_str()) {
         ("", _) => String::new(),
-        (by, "") => format!("by {by}"),
-        (by, reason) => format!("by {by}: {reason}"),
+        (user, "") => format!("by {user}"),
+        (user, reason) => format!("by {user}: {reason}"),
     }
 }
 
-/// Leaves many rows of parameters to `results`.
-fn shorten_rows(spec: &mut Value, id: u64) {
-    let each = spec.pointer_mut("/array/each");
-    if let Some(each) = each
-        && let Some(rows) = each.as_array().map(Vec::len)
-        && rows > ROWS_SHOWN
+/// Replaces a long `array.each` list with its length and a pointer to `yard results`.
+fn shorten_rows(spec: &mut Value, job_id: u64) {
+    let parameter_rows = spec.pointer_mut("/array/each");
+    if let Some(parameter_rows) = parameter_rows
+        && let Some(row_count) = parameter_rows.as_array().map(Vec::len)
+        && row_count > ROWS_SHOWN
     {
-        *each = format!("{rows} rows; yard results {id} shows them").into();
+        *parameter_rows = format!("{row_count} rows; yard results {job_id} shows them").into();
     }
 }
 
-/// Leaves out what should not be on a screen, whoever looks at it.
+/// Masks the values of environment variables whose names suggest a secret, for every viewer.
 pub fn hide_confidential(spec: &mut Value) {
     let env = spec.get_mut("env").and_then(Value::as_object_mut);
     for (_, value) in env.into_iter().flatten().filter(|(name, _)| is_confidential(name)) {
@@ -311,8 +340,8 @@ fn range(range: Option<&v1::TaskRange>) -> String {
     TaskRange { first: range.first, len: range.len }.to_string()
 }
 
-/// Runs of tasks that are alike.
-pub fn tasks(runs: &[v1::TaskRun]) -> Listing {
+/// The listing of tasks, with a row for each range of consecutive tasks in the same state.
+pub fn tasks(task_runs: &[v1::TaskRun]) -> Listing {
     let columns = vec![
         column("TASKS").right(),
         column("STATE"),
@@ -321,29 +350,32 @@ pub fn tasks(runs: &[v1::TaskRun]) -> Listing {
         column("ON"),
         column("PARAMETERS"),
     ];
-    let row = |run: &v1::TaskRun| {
-        let tasks = range(run.tasks.as_ref());
-        let params = run.parameters.iter().map(|one| format!("{}={}", one.key, one.value));
-        let params: Vec<String> = params.collect();
+    let to_row = |task_run: &v1::TaskRun| {
+        let tasks = range(task_run.tasks.as_ref());
+        let parameters = task_run
+            .parameters
+            .iter()
+            .map(|parameter| format!("{}={}", parameter.key, parameter.value));
+        let parameters: Vec<String> = parameters.collect();
         Row {
             cells: vec![
                 tasks.clone(),
-                text::task_state(run.state),
-                run.attempt.to_string(),
-                run.cause.as_ref().map_or(NONE.into(), text::cause_code),
-                if run.nodes.is_empty() { NONE.into() } else { run.nodes.join(",") },
-                if params.is_empty() { NONE.into() } else { params.join(" ") },
+                text::task_state(task_run.state),
+                task_run.attempt.to_string(),
+                task_run.cause.as_ref().map_or(NONE.into(), text::cause_code),
+                if task_run.nodes.is_empty() { NONE.into() } else { task_run.nodes.join(",") },
+                if parameters.is_empty() { NONE.into() } else { parameters.join(" ") },
             ],
-            value: to_value(json::TaskRun::from(run)),
+            value: to_value(json::TaskRun::from(task_run)),
             name: tasks,
             tones: Vec::new(),
         }
     };
-    Listing { kind: "TaskRun", columns, rows: runs.iter().map(row).collect() }
+    Listing { kind: "TaskRun", columns, rows: task_runs.iter().map(to_row).collect() }
 }
 
-/// Attempts, newest first.
-pub fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
+/// The listing of attempts, which the caller passes newest first.
+pub fn attempts(attempts: &[v1::Attempt], now: &v1::Stamp) -> Listing {
     let mut columns = vec![
         column("TASKS").right(),
         column("TRY").right(),
@@ -353,29 +385,32 @@ pub fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
         column("RANKS").right(),
         column("ON"),
     ];
-    // Only where they tell something, so that the columns of other jobs stay as they are.
-    let has_sizes = list.windows(2).any(|pair| pair[0].shares.len() != pair[1].shares.len());
-    let has_spares = list.iter().any(|attempt| !attempt.spares.is_empty());
-    columns.extend(has_sizes.then(|| column("NODES").right()));
+    // These two columns appear only if they add information, so other jobs' columns stay unchanged.
+    let has_varying_size =
+        attempts.windows(2).any(|pair| pair[0].shares.len() != pair[1].shares.len());
+    let has_spares = attempts.iter().any(|attempt| !attempt.spares.is_empty());
+    columns.extend(has_varying_size.then(|| column("NODES").right()));
     columns.extend(has_spares.then(|| column("SPARES")));
-    let row = |attempt: &v1::Attempt| {
+    let to_row = |attempt: &v1::Attempt| {
         let tasks = range(attempt.tasks.as_ref());
-        let since = attempt.granted_cluster_ms;
-        let since = since.map(|since| text::duration(now.cluster_ms.saturating_sub(since)));
-        let ranks: u32 = attempt.shares.iter().map(|share| share.ranks).sum();
-        let nodes: Vec<&str> = attempt.shares.iter().map(|share| share.node.as_str()).collect();
+        let age = attempt
+            .granted_cluster_ms
+            .map(|granted_at_ms| text::duration(now.cluster_ms.saturating_sub(granted_at_ms)));
+        let ranks: u32 = attempt.shares.iter().map(|assignment| assignment.ranks).sum();
+        let nodes: Vec<&str> =
+            attempt.shares.iter().map(|assignment| assignment.node.as_str()).collect();
         let state = text::attempt_state(attempt.state);
         let mut cells = vec![
             tasks.clone(),
             attempt.attempt.to_string(),
             state,
             attempt.cause.as_ref().map_or(NONE.into(), text::cause_code),
-            since.unwrap_or_else(|| NONE.into()),
+            age.unwrap_or_else(|| NONE.into()),
             ranks.to_string(),
             nodes.join(","),
         ];
         let spares = if attempt.spares.is_empty() { NONE.into() } else { attempt.spares.join(",") };
-        cells.extend(has_sizes.then(|| nodes.len().to_string()));
+        cells.extend(has_varying_size.then(|| nodes.len().to_string()));
         cells.extend(has_spares.then_some(spares));
         Row {
             cells,
@@ -384,7 +419,7 @@ pub fn attempts(list: &[v1::Attempt], now: &v1::Stamp) -> Listing {
             tones: Vec::new(),
         }
     };
-    Listing { kind: "Attempt", columns, rows: list.iter().map(row).collect() }
+    Listing { kind: "Attempt", columns, rows: attempts.iter().map(to_row).collect() }
 }
 
 /// An attempt as JSON.
@@ -422,7 +457,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_list_of_jobs_reads_well() {
-        let queued = v1::Job {
+        let queued_job = v1::Job {
             id: 7,
             name: "a".into(),
             queue: "default".into(),
@@ -433,35 +468,37 @@ pub(crate) mod tests {
             nodes: 1,
             ..v1::Job::default()
         };
-        let text = plain(&listing(&[sample(), queued], &now()).render(Format::Table));
+        let text = plain(&listing(&[sample(), queued_job], &now()).render(Format::Table));
         let expected = "\
  ID  NAME      STATE    REASON/CAUSE   QUEUE    PRIO  NODESxGPU  TRY    AGE  LEFT
 812  llama-ft  Running  -              gpu         0        4x8    2  46m40s  2h
   7  a         Queued   Unsatisfiable  default    -5          1    -      -     -
 ";
-        let squeeze = |text: &str| {
+        let collapse_spaces = |text: &str| {
             let lines =
                 text.lines().map(|line| line.split_whitespace().collect::<Vec<&str>>().join(" "));
             lines.collect::<Vec<String>>()
         };
-        assert_eq!(squeeze(&text), squeeze(expected));
+        assert_eq!(collapse_spaces(&text), collapse_spaces(expected));
         let widths: Vec<usize> = text.lines().map(str::len).collect();
         assert!(widths.iter().all(|width| *width == widths[0]), "not aligned:\n{text}");
     }
 
     #[test]
     fn a_job_that_does_nothing_is_marked() {
-        let since_ms = now().cluster_ms - 754_000;
-        let silent = v1::Job { silent_attempts: 1, silent_cluster_ms: Some(since_ms), ..sample() };
-        assert_eq!(row(&silent, &now()).cells[3], "silent 12m34s");
-        assert_eq!(summary(&silent), "Running (silent)");
+        let stalled_at_ms = now().cluster_ms - 754_000;
+        let stalled_job =
+            v1::Job { silent_attempts: 1, silent_cluster_ms: Some(stalled_at_ms), ..sample() };
+        assert_eq!(row(&stalled_job, &now()).cells[REASON_COLUMN], "silent 12m34s");
+        assert_eq!(summary(&stalled_job), "Running (silent)");
         assert!(
-            describe(&silent, "{}", None, None, "", &now()).contains("Running (silent 12m34s)")
+            describe(&stalled_job, "{}", None, None, "", &now())
+                .contains("Running (silent 12m34s)")
         );
-        let many = v1::Job { silent_attempts: 3, ..silent.clone() };
-        assert_eq!(row(&many, &now()).cells[3], "3 silent 12m34s");
-        let ended = v1::Job { state: v1::JobState::Succeeded.into(), ..silent };
-        assert_eq!(row(&ended, &now()).cells[3], "-");
+        let job_with_three_stalls = v1::Job { silent_attempts: 3, ..stalled_job.clone() };
+        assert_eq!(row(&job_with_three_stalls, &now()).cells[REASON_COLUMN], "3 silent 12m34s");
+        let finished_job = v1::Job { state: v1::JobState::Succeeded.into(), ..stalled_job };
+        assert_eq!(row(&finished_job, &now()).cells[REASON_COLUMN], "-");
     }
 
     #[test]
@@ -485,7 +522,7 @@ pub(crate) mod tests {
         let spec = r#"{"command":"x","env":{"HF_TOKEN":"hf_1","LR":"3"}}"#;
         let text = describe(&sample(), spec, None, None, "", &now());
         assert!(text.contains("HF_TOKEN: \"***\"") && text.contains("LR: \"3\""), "{text}");
-        let by = |reason: &str| {
+        let describe_cancelled = |reason: &str| {
             let cancelled_by = "bob".into();
             let cancel_reason = reason.into();
             describe(
@@ -497,21 +534,29 @@ pub(crate) mod tests {
                 &now(),
             )
         };
-        assert!(by("no more").contains("\ncancelled  by bob: no more\n"), "{}", by("no more"));
-        assert!(by("").contains("\ncancelled  by bob\n"), "{}", by(""));
+        assert!(
+            describe_cancelled("no more").contains("\ncancelled  by bob: no more\n"),
+            "{}",
+            describe_cancelled("no more")
+        );
+        assert!(
+            describe_cancelled("").contains("\ncancelled  by bob\n"),
+            "{}",
+            describe_cancelled("")
+        );
     }
 
     #[test]
     fn tasks_and_attempts_have_rows() {
-        let run = v1::TaskRun {
+        let task_run = v1::TaskRun {
             tasks: Some(v1::TaskRange { first: 3, len: 5 }),
             state: v1::TaskState::Succeeded.into(),
             attempt: 1,
             parameters: vec![v1::Parameter { key: "lr".into(), value: "1e-4".into() }],
             ..v1::TaskRun::default()
         };
-        let bare = v1::TaskRun { parameters: Vec::new(), ..run.clone() };
-        let text = tasks(&[run, bare]).render(Format::Csv);
+        let without_parameters = v1::TaskRun { parameters: Vec::new(), ..task_run.clone() };
+        let text = tasks(&[task_run, without_parameters]).render(Format::Csv);
         let rows = "3-7,Succeeded,1,-,-,lr=1e-4\n3-7,Succeeded,1,-,-,-\n";
         assert_eq!(text, format!("tasks,state,try,cause,on,parameters\n{rows}"));
         let attempt = v1::Attempt {

@@ -1,4 +1,5 @@
-//! One job with its timeline, outputs and spec, and a change to a job.
+//! The output of `yard show`, with a job's timeline, outputs and spec, and the output of `yard
+//! set`.
 
 use super::{job, lines_of, outputs, timeline};
 use crate::json::{self, to_value};
@@ -6,30 +7,38 @@ use crate::output::Item;
 use yard_common::spec::JobSpec;
 use yard_proto::v1;
 
-/// A job as `yard show` prints it. `latest` is the first page of its attempts.
+/// A job as `yard show` prints it. `latest_attempts` is the first page of its attempts.
 pub fn item(
-    answer: v1::GetJobResponse,
-    latest: &v1::AttemptsResponse,
-    files: &v1::ListOutputsResponse,
+    response: v1::GetJobResponse,
+    latest_attempts: &v1::AttemptsResponse,
+    output_list: &v1::ListOutputsResponse,
     metrics: Option<&v1::TaskMetrics>,
     warnings: &[String],
 ) -> Item {
-    let job = answer.job.clone().unwrap_or_default();
-    let now = answer.now.unwrap_or_default();
+    let job = response.job.clone().unwrap_or_default();
+    let now = response.now.unwrap_or_default();
     let mut row = job::row(&job, &now);
-    row.value =
-        to_value(json::JobDetails::new(&answer, &latest.attempts, files, metrics, warnings));
-    let more = latest.page.as_ref().is_some_and(|page| !page.next_key.is_empty());
-    let mut history = lines_of(&answer.leaving);
-    history.push_str(&super::progress::describe(&answer));
-    history.push_str(&timeline::render(&job, &latest.attempts, more));
+    row.value = to_value(json::JobDetails::new(
+        &response,
+        &latest_attempts.attempts,
+        output_list,
+        metrics,
+        warnings,
+    ));
+    let has_earlier_attempts =
+        latest_attempts.page.as_ref().is_some_and(|page| !page.next_key.is_empty());
+    // `leaving` has the drains and maintenance notices of the job's nodes.
+    let mut sections = lines_of(&response.leaving);
+    sections.push_str(&super::progress::describe(&response));
+    sections.push_str(&timeline::render(&job, &latest_attempts.attempts, has_earlier_attempts));
     if !job.archived
-        && let Ok(spec) = JobSpec::from_json(&answer.spec)
+        && let Ok(spec) = JobSpec::from_json(&response.spec)
     {
-        history.push_str(&outputs::render(&job, &spec, files, now.wall_ms));
+        sections.push_str(&outputs::render(&job, &spec, output_list, now.wall_ms));
     }
-    history.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
-    let text = job::describe(&job, &answer.spec, answer.code.as_ref(), metrics, &history, &now);
+    sections.extend(warnings.iter().map(|warning| format!("warning: {warning}\n")));
+    let text =
+        job::describe(&job, &response.spec, response.code.as_ref(), metrics, &sections, &now);
     Item { kind: "Job", row, text }
 }
 

@@ -1,4 +1,4 @@
-//! Pools whose lease is longer than a coordinator grants.
+//! Findings about pools whose lease is longer than the maximum that a coordinator grants.
 
 use super::doctor::{Finding, finding};
 use crate::text;
@@ -7,14 +7,14 @@ use yard_proto::v1;
 
 /// A finding if the `longest_lease_ms` of a coordinator is below the lease of a pool.
 pub fn refused(pool: &str, lease_ms: u64, members: &[v1::Member]) -> Option<Finding> {
-    let (id, longest_ms) = limits(members).min_by_key(|(_, longest_ms)| *longest_ms)?;
+    let (member_id, longest_ms) = limits(members).min_by_key(|(_, longest_ms)| *longest_ms)?;
     if lease_ms <= longest_ms {
         return None;
     }
     let longest = text::duration(longest_ms);
     let problem = format!(
-        "pool {pool} has a lease of {}, but coordinator {id} grants at most {longest}, so its \
-         nodes may be marked Lost sooner",
+        "pool {pool} has a lease of {}, but coordinator {member_id} grants at most {longest}, so \
+         its nodes may be marked Lost sooner",
         text::duration(lease_ms)
     );
     let fix = format!(
@@ -25,15 +25,18 @@ pub fn refused(pool: &str, lease_ms: u64, members: &[v1::Member]) -> Option<Find
     Some(finding(problem, fix))
 }
 
-/// The findings of `yard doctor`: refused leases, or else limits that differ between coordinators.
+/// The findings of `yard doctor`: one per pool whose lease is too long. If there is no such pool,
+/// one if the coordinators' `longest_lease_ms` settings differ.
 pub fn findings(pools: &[v1::Pool], members: &[v1::Member]) -> Vec<Finding> {
-    let of_pool = |pool: &v1::Pool| refused(&pool.name, pool.settings.as_ref()?.lease_ms, members);
-    let mut findings: Vec<Finding> = pools.iter().filter_map(of_pool).collect();
-    let values = || limits(members).map(|(_, longest_ms)| longest_ms);
-    if findings.is_empty() && values().min() != values().max() {
-        let each = limits(members).map(|(id, ms)| format!("{ms} on coordinator {id}"));
+    let check_pool =
+        |pool: &v1::Pool| refused(&pool.name, pool.settings.as_ref()?.lease_ms, members);
+    let mut findings: Vec<Finding> = pools.iter().filter_map(check_pool).collect();
+    let limits_ms = || limits(members).map(|(_, longest_ms)| longest_ms);
+    if findings.is_empty() && limits_ms().min() != limits_ms().max() {
+        let descriptions = limits(members)
+            .map(|(member_id, longest_ms)| format!("{longest_ms} on coordinator {member_id}"));
         findings.push(finding(
-            format!("longest_lease_ms differs: {}", each.collect::<Vec<_>>().join(", ")),
+            format!("longest_lease_ms differs: {}", descriptions.collect::<Vec<_>>().join(", ")),
             "set the same value on every coordinator, and restart them in turn",
         ));
     }
@@ -59,11 +62,15 @@ mod tests {
             settings: Some(v1::PoolSettings { lease_ms, ..Default::default() }),
             ..Default::default()
         };
-        let found = findings(&[pool(0), pool(10_000)], &members);
-        let [only] = &found[..] else { panic!("{found:?}") };
-        assert!(only.problem.contains("10s, but coordinator 2 grants at most 3s"), "{only:?}");
-        let differs = "longest_lease_ms differs: 20000 on coordinator 1, 3000 on coordinator 2";
-        assert_eq!(findings(&[pool(3_000)], &members)[0].problem, differs);
+        let pool_findings = findings(&[pool(0), pool(10_000)], &members);
+        let [pool_finding] = &pool_findings[..] else { panic!("{pool_findings:?}") };
+        assert!(
+            pool_finding.problem.contains("10s, but coordinator 2 grants at most 3s"),
+            "{pool_finding:?}"
+        );
+        let mismatch_problem =
+            "longest_lease_ms differs: 20000 on coordinator 1, 3000 on coordinator 2";
+        assert_eq!(findings(&[pool(3_000)], &members)[0].problem, mismatch_problem);
         assert_eq!(findings(&[pool(3_000)], &members[1..]), []);
     }
 }

@@ -8,103 +8,121 @@ fn amounts(cpu_milli: u64, memory_bytes: u64) -> v1::ResourceAmounts {
 
 #[test]
 fn node_counts_are_put_into_words() {
-    let count = |why: v1::Unfit, nodes| v1::UnfitCount { why: why.into(), nodes };
-    let mut numbers = v1::GroupNumbers {
+    let unfit_count = |reason: v1::Unfit, nodes| v1::UnfitCount { why: reason.into(), nodes };
+    let mut group_numbers = v1::GroupNumbers {
         name: "main".into(),
         wanted: 2,
         amounts: Some(amounts(6_000, 24_683_656 << 10)),
         nodes: 3,
-        unfit: vec![count(v1::Unfit::CpusEver, 2), count(v1::Unfit::GpuKind, 1)],
+        unfit: vec![unfit_count(v1::Unfit::CpusEver, 2), unfit_count(v1::Unfit::GpuKind, 1)],
         most_free: Some(amounts(4_000, 8 << 30)),
         ..v1::GroupNumbers::default()
     };
     assert_eq!(
-        group(&numbers),
+        group(&group_numbers),
         "the job needs 2 nodes with 6 CPUs, 23.5GiB memory each\n0 of 3 nodes could ever run \
          it, 0 can now\nother nodes: 2 with too few CPUs, 1 without a matching GPU\nat most 4 \
          CPUs, 8GiB memory are free on any one node"
     );
-    (numbers.ever, numbers.gpu_parts, numbers.most_free_gpus) = (2, 80_000, 3);
-    assert!(group(&numbers).ends_with("8GiB memory, 3 GPUs are free on one matching node"));
-    numbers.memory_reserved_bytes = 8 << 30;
-    assert!(group(&numbers).contains("reserves 8GiB of its memory for the system"));
+    group_numbers.ever = 2;
+    group_numbers.gpu_parts = 8 * u64::from(GPU_PARTS);
+    group_numbers.most_free_gpus = 3;
+    assert!(group(&group_numbers).ends_with("8GiB memory, 3 GPUs are free on one matching node"));
+    group_numbers.memory_reserved_bytes = 8 << 30;
+    assert!(group(&group_numbers).contains("reserves 8GiB of its memory for the system"));
 }
 
 #[test]
 fn a_request_above_the_whole_quota_says_how_to_raise_it() {
-    let what = Some(v1::limit_scope::What::Workspace("vision".into()));
-    let scope = Some(v1::LimitScope { what });
+    let workspace = Some(v1::limit_scope::What::Workspace("vision".into()));
+    let scope = Some(v1::LimitScope { what: workspace });
     let mut limit = v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
-    let line = "limit on tasks of workspace vision: 2 in use, 2 requested, 2 allowed";
-    assert_eq!(exceeded_limit(&limit), line);
+    let expected = "limit on tasks of workspace vision: 2 in use, 2 requested, 2 allowed";
+    assert_eq!(exceeded_limit(&limit), expected);
     limit.asked = 4;
-    let shown = exceeded_limit(&limit);
-    assert!(shown.contains("it can never start"), "{shown}");
-    assert!(shown.ends_with(": yard workspace set vision --tasks-max N"), "{shown}");
+    let description = exceeded_limit(&limit);
+    assert!(description.contains("it can never start"), "{description}");
+    assert!(description.ends_with(": yard workspace set vision --tasks-max N"), "{description}");
 }
 
 #[test]
 fn placeholder_amounts_are_left_out() {
-    let numbers = v1::GroupNumbers {
+    let group_numbers = v1::GroupNumbers {
         name: "main".into(),
         wanted: 1,
         amounts: Some(amounts(1, 0)),
-        gpu_parts: 80_000,
+        gpu_parts: 8 * u64::from(GPU_PARTS),
         lacks_gpus: true,
         ..v1::GroupNumbers::default()
     };
-    assert_eq!(group(&numbers), "the job needs 1 node with 8 GPUs, and no node has a GPU");
+    assert_eq!(group(&group_numbers), "the job needs 1 node with 8 GPUs, and no node has a GPU");
 }
 
 #[test]
 fn the_coordinators_text_is_used_unless_the_message_is_complete() {
-    let shown = |what, sent: &str| text(&v1::Constraint { what, text: sent.into() }, 1_000);
-    let position = |ahead| Some(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead }));
-    assert_eq!(shown(position(0), "sent"), "the job is next in queue gpu");
-    assert_eq!(shown(position(7), "sent"), "7 jobs are ahead of it in queue gpu");
-    assert_eq!(shown(Some(What::Held("x".into())), "sent"), "sent");
-    assert_eq!(shown(Some(What::NotBeforeClusterMs(7_200_001)), ""), "not before: in 2h");
-    assert_eq!(shown(Some(What::BackoffClusterMs(1_000)), ""), "next attempt: now");
-    assert_eq!(shown(None, ""), "a constraint unknown to this version");
+    let now_ms = 1_000;
+    let text_of = |kind, coordinator_text: &str| {
+        text(&v1::Constraint { what: kind, text: coordinator_text.into() }, now_ms)
+    };
+    let position = |jobs_ahead| {
+        Some(What::Position(v1::QueuePosition { queue: "gpu".into(), ahead: jobs_ahead }))
+    };
+    assert_eq!(text_of(position(0), "sent"), "the job is next in queue gpu");
+    assert_eq!(text_of(position(7), "sent"), "7 jobs are ahead of it in queue gpu");
+    assert_eq!(text_of(Some(What::Held("x".into())), "sent"), "sent");
+    assert_eq!(text_of(Some(What::NotBeforeClusterMs(7_200_001)), ""), "not before: in 2h");
+    assert_eq!(text_of(Some(What::BackoffClusterMs(now_ms)), ""), "next attempt: now");
+    assert_eq!(text_of(None, ""), "a constraint unknown to this version");
 }
 
 #[test]
 fn hidden_jobs_are_counted() {
-    let held = v1::Holders {
+    let occupants = v1::Holders {
         holders: vec![v1::Holder { job_id: 3, nodes: 2, gpu_parts: 0 }],
         hidden: Some(v1::HiddenJobs { jobs: 2, nodes: 3, gpu_parts: 15_000 }),
     };
     assert_eq!(
-        describe(&What::HeldBy(held), 0),
+        describe(&What::HeldBy(occupants), 0),
         "held by job 3 (2 nodes) and 2 other jobs that you may not see (3 nodes, 1.5 GPUs)"
     );
-    let waits = What::Dependency(v1::JobIds { job_ids: Vec::new(), hidden: 1 });
-    assert_eq!(describe(&waits, 0), "waits for 1 job that you may not see");
+    let dependency = What::Dependency(v1::JobIds { job_ids: Vec::new(), hidden: 1 });
+    assert_eq!(describe(&dependency, 0), "waits for 1 job that you may not see");
 }
 
 #[test]
 fn nodes_that_lack_the_same_capability_share_a_line() {
     use CapabilityCause::{Prerequisite, UnknownToAgent, Volume};
-    let line = |names: &[&str], cause, is_everywhere| {
+    let describe_missing = |names: &[&str], cause, is_everywhere| {
         let nodes = names.iter().map(ToString::to_string).collect();
         missing_capability(&MissingCapability { name: "launch", nodes, cause, is_everywhere })
     };
+    let on_all_nodes = true;
+    let on_some_nodes = false;
     assert_eq!(
-        line(&["a", "b"], UnknownToAgent("0.1.0"), true),
+        describe_missing(&["a", "b"], UnknownToAgent("0.1.0"), on_all_nodes),
         "2 nodes (a, b): their agent (0.1.0) does not support launch"
     );
-    assert_eq!(line(&["a"], Prerequisite("install it"), true), "no node has launch: install it");
-    assert_eq!(line(&["a"], Prerequisite("install it"), false), "a lacks launch: install it");
-    assert_eq!(line(&["a"], Volume("nas:/x is down"), true), "on a, nas:/x is down");
+    assert_eq!(
+        describe_missing(&["a"], Prerequisite("install it"), on_all_nodes),
+        "no node has launch: install it"
+    );
+    assert_eq!(
+        describe_missing(&["a"], Prerequisite("install it"), on_some_nodes),
+        "a lacks launch: install it"
+    );
+    assert_eq!(
+        describe_missing(&["a"], Volume("nas:/x is down"), on_all_nodes),
+        "on a, nas:/x is down"
+    );
 }
 
 #[test]
 fn cordoned_and_avoided_nodes_are_named() {
-    let cordoned = What::Cordoned(v1::CordonedNodes { nodes: vec!["n1".into()] });
-    assert!(describe(&cordoned, 0).ends_with("yard node undrain n1"));
-    let failed = [v1::AvoidedNode { node: "n3".into(), attempt: Some(1) }];
+    let cordon_constraint = What::Cordoned(v1::CordonedNodes { nodes: vec!["n1".into()] });
+    assert!(describe(&cordon_constraint, 0).ends_with("yard node undrain n1"));
+    let avoided_nodes = [v1::AvoidedNode { node: "n3".into(), attempt: Some(1) }];
     let expected = "avoids n3, where attempt 1 failed, unless no other node is free";
-    assert_eq!(avoided(&failed, None), expected);
+    assert_eq!(avoided(&avoided_nodes, None), expected);
     let expected = "excludes n3: the job's tasks fail repeatedly on this node only";
-    assert_eq!(avoided(&failed, Some("n3")), expected);
+    assert_eq!(avoided(&avoided_nodes, Some("n3")), expected);
 }
