@@ -1,4 +1,4 @@
-//! Queues and workspaces.
+//! `yard queue` and `yard workspace`.
 
 use super::limits;
 use crate::args::{LimitArgs, QueueArgs, QueueCommand, WorkspaceCommand};
@@ -12,34 +12,39 @@ use yard_proto::v1;
 use yard_proto::v1::limit_scope::What;
 use yard_sdk::pages::Rows;
 
-/// Shows the only row of a list, followed by its quota lines in the table formats.
-pub(super) fn show_one(session: &Session, listing: Listing, quotas: &str) -> Result<(), Failure> {
-    let text = listing.render(Format::Table) + quotas;
+/// Prints the only row of `listing`. The table formats append `quota_lines`.
+pub(super) fn show_one(
+    session: &Session,
+    listing: Listing,
+    quota_lines: &str,
+) -> Result<(), Failure> {
+    let text = listing.render(Format::Table) + quota_lines;
     let kind = listing.kind;
     let row = listing.rows.into_iter().next().unwrap_or_default();
     session.one(kind, &row, &text)
 }
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard queue`.
 pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u8, Failure> {
     match command {
         QueueCommand::Ls => {
             let Rows { rows: queues, .. } = all_pages(|page| async move {
                 let request = v1::ListQueuesRequest { page: Some(page) };
-                let answer = session.client.queues(request).await?;
-                Ok((answer.queues, answer.page))
+                let response = session.client.queues(request).await?;
+                Ok((response.queues, response.page))
             })
             .await?;
             session.list(&view::admin::queues(&queues))?;
         }
         QueueCommand::Show { queue } => {
-            let found = get_queue(session, queue).await?;
-            let per_user = view::quota::line("per-user quota", found.limit_each_owner.as_ref());
-            let quotas = view::quota::details(found.limit.as_ref(), found.held.as_ref())
-                + &per_user
-                + view::admin::capacity_line(&found)
-                + &view::scheduling::policy_lines(&found);
-            show_one(session, view::admin::queues(&[found]), &quotas)?;
+            let details = get_queue(session, queue).await?;
+            let per_user_line =
+                view::quota::line("per-user quota", details.limit_each_owner.as_ref());
+            let quota_lines = view::quota::details(details.limit.as_ref(), details.held.as_ref())
+                + &per_user_line
+                + view::admin::capacity_line(&details)
+                + &view::scheduling::policy_lines(&details);
+            show_one(session, view::admin::queues(&[details]), &quota_lines)?;
         }
         QueueCommand::Create(args) => {
             let request = v1::CreateQueueRequest {
@@ -50,6 +55,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
             session.client.create_queue(request).await?;
             prefer(session, args).await?;
             if let Err(failure) = super::scheduling::set_policy(session, args).await {
+                // Undo the creation, so that no queue remains without the requested policy.
                 let request =
                     v1::RemoveQueueRequest { queue: args.queue.clone(), ..Default::default() };
                 session.client.remove_queue(request).await?;
@@ -62,24 +68,24 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
                 check_per_user_flags(args, limits)?;
             }
             let queue = get_queue(session, &args.queue).await?;
-            let present = queue.settings.unwrap_or_default();
+            let current_settings = queue.settings.unwrap_or_default();
             let name = args.queue.clone();
-            let settings = queue_settings(present.clone(), args)?;
+            let settings = queue_settings(current_settings.clone(), args)?;
             super::scheduling::set_policy(session, args).await?;
-            // Who changes bounds alone need not be asked for the rest.
-            if settings != present || !limits::is_named(limits) {
+            // Skip this request if only quotas change.
+            if settings != current_settings || !limits::is_named(limits) {
                 let queue = name.clone();
                 let settings = Some(settings);
                 let request = v1::SetQueueRequest { queue, settings, ..Default::default() };
                 session.client.set_queue(request).await?;
             }
             prefer(session, args).await?;
-            let (what, limit) = if *each_user {
+            let (scope, current_quota) = if *each_user {
                 (What::EachOwnerInQueue(name), queue.limit_each_owner)
             } else {
                 (What::Queue(name), queue.limit)
             };
-            limits::change(session, what, limit, limits).await?;
+            limits::change(session, scope, current_quota, limits).await?;
             say(&format!("queue {} updated", args.queue));
         }
         QueueCommand::Rm { queue } => {
@@ -91,7 +97,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
     Ok(0)
 }
 
-/// Refuses `--each-user` with a setting of the whole queue, or without a quota.
+/// Rejects `--each-user` together with a setting of the whole queue, or without a quota flag.
 fn check_per_user_flags(args: &QueueArgs, quotas: &LimitArgs) -> Result<(), Failure> {
     let QueueArgs {
         queue,
@@ -129,7 +135,7 @@ fn check_per_user_flags(args: &QueueArgs, quotas: &LimitArgs) -> Result<(), Fail
     Ok(())
 }
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard workspace`.
 pub(crate) async fn workspace(
     session: &Session,
     command: &WorkspaceCommand,
@@ -138,17 +144,17 @@ pub(crate) async fn workspace(
         WorkspaceCommand::Ls => {
             let Rows { rows: workspaces, .. } = all_pages(|page| async move {
                 let request = v1::ListWorkspacesRequest { page: Some(page) };
-                let answer = session.client.workspaces(request).await?;
-                Ok((answer.workspaces, answer.page))
+                let response = session.client.workspaces(request).await?;
+                Ok((response.workspaces, response.page))
             })
             .await?;
             session.list(&view::admin::workspaces(&workspaces))?;
         }
         WorkspaceCommand::Show { workspace } => {
             let workspace = session.workspace(workspace.as_deref()).await?;
-            let found = get_workspace(session, &workspace).await?;
-            let quotas = view::quota::details(found.limit.as_ref(), found.held.as_ref());
-            show_one(session, view::admin::workspaces(&[found]), &quotas)?;
+            let details = get_workspace(session, &workspace).await?;
+            let quota_lines = view::quota::details(details.limit.as_ref(), details.held.as_ref());
+            show_one(session, view::admin::workspaces(&[details]), &quota_lines)?;
         }
         WorkspaceCommand::Create { workspace } => {
             let name = workspace.clone();
@@ -164,9 +170,9 @@ pub(crate) async fn workspace(
             }
         }
         WorkspaceCommand::Set { workspace, limits } => {
-            let present = get_workspace(session, workspace).await?.limit;
-            let what = What::Workspace(workspace.clone());
-            limits::change(session, what, present, limits).await?;
+            let current_quota = get_workspace(session, workspace).await?.limit;
+            let scope = What::Workspace(workspace.clone());
+            limits::change(session, scope, current_quota, limits).await?;
             say(&format!("workspace {workspace} updated"));
         }
         WorkspaceCommand::Rm { workspace } => {
@@ -203,11 +209,11 @@ async fn get_workspace(session: &Session, name: &str) -> Result<v1::Workspace, F
 }
 
 async fn get_queue(session: &Session, name: &str) -> Result<v1::Queue, Failure> {
-    let answer = session.client.queue(v1::GetQueueRequest { queue: name.to_string() }).await?;
-    Ok(answer.queue.unwrap_or_default())
+    let response = session.client.queue(v1::GetQueueRequest { queue: name.to_string() }).await?;
+    Ok(response.queue.unwrap_or_default())
 }
 
-/// A queue without bounds.
+/// Returns the settings of a new queue: it accepts and starts jobs, and has no limits.
 fn open_queue() -> v1::QueueSettings {
     v1::QueueSettings {
         accepts: true,
@@ -217,39 +223,40 @@ fn open_queue() -> v1::QueueSettings {
     }
 }
 
-/// What a queue has, with what the command line names.
+/// Returns the `current` settings with the given flags applied.
 fn queue_settings(
-    present: v1::QueueSettings,
+    current: v1::QueueSettings,
     args: &QueueArgs,
 ) -> Result<v1::QueueSettings, Failure> {
     let pools = match &args.pools {
-        None => present.pools,
+        None => current.pools,
         Some(pools) if pools.iter().any(|pool| pool == "any") => Vec::new(),
         Some(pools) => pools.clone(),
     };
-    let default = &args.time_limit_default;
-    let max = &args.time_limit_max;
+    let default_limit_flag = &args.time_limit_default;
+    let max_limit_flag = &args.time_limit_max;
     Ok(v1::QueueSettings {
-        priority: args.priority.unwrap_or(present.priority),
+        priority: args.priority.unwrap_or(current.priority),
         pools,
-        accepts: args.accepts.unwrap_or(present.accepts),
-        starts: args.starts.unwrap_or(present.starts),
-        job_priority_max: args.job_priority_max.unwrap_or(present.job_priority_max),
-        time_limit_default_ms: limit(default.as_deref(), present.time_limit_default_ms)?,
-        time_limit_max_ms: limit(max.as_deref(), present.time_limit_max_ms)?,
-        preemptible: args.policy.preemptible.unwrap_or(present.preemptible),
+        accepts: args.accepts.unwrap_or(current.accepts),
+        starts: args.starts.unwrap_or(current.starts),
+        job_priority_max: args.job_priority_max.unwrap_or(current.job_priority_max),
+        time_limit_default_ms: limit(default_limit_flag.as_deref(), current.time_limit_default_ms)?,
+        time_limit_max_ms: limit(max_limit_flag.as_deref(), current.time_limit_max_ms)?,
+        preemptible: args.policy.preemptible.unwrap_or(current.preemptible),
     })
 }
 
-/// A limit that is given, `none`, or as it was.
-fn limit(text: Option<&str>, present: Option<u64>) -> Result<Option<u64>, Failure> {
-    match text {
-        None => Ok(present),
+/// Returns the time limit in milliseconds after applying a flag: the flag's duration, no limit for
+/// `none`, or `current_ms` if the flag is absent.
+fn limit(flag_value: Option<&str>, current_ms: Option<u64>) -> Result<Option<u64>, Failure> {
+    match flag_value {
+        None => Ok(current_ms),
         Some("none") => Ok(None),
-        Some(text) => match text.parse::<DurationMs>() {
+        Some(flag_value) => match flag_value.parse::<DurationMs>() {
             Ok(limit) => Ok(Some(limit.ms())),
-            Err(why) => Err(Failure::usage(
-                format!("{text:?}: {why}"),
+            Err(error) => Err(Failure::usage(
+                format!("{flag_value:?}: {error}"),
                 "give a duration such as 2d, or none",
             )),
         },
@@ -260,6 +267,7 @@ fn limit(text: Option<&str>, present: Option<u64>) -> Result<Option<u64>, Failur
 mod tests {
     use super::*;
     use crate::args::{Cli, Command};
+    use crate::failure::exit;
     use clap::Parser;
 
     fn args(line: &str) -> QueueArgs {
@@ -274,21 +282,22 @@ mod tests {
 
     #[test]
     fn what_is_not_named_stays() {
-        let present = v1::QueueSettings {
+        let current = v1::QueueSettings {
             priority: 3,
             pools: vec!["a100".into()],
             time_limit_max_ms: Some(5),
             ..open_queue()
         };
-        let nothing = args("yard queue set gpu");
-        assert_eq!(queue_settings(present.clone(), &nothing).unwrap(), present);
-        let some = args("yard queue set gpu --starts false --pools a,b --time-limit-max none");
-        let changed = queue_settings(present.clone(), &some).unwrap();
+        let no_flags = args("yard queue set gpu");
+        assert_eq!(queue_settings(current.clone(), &no_flags).unwrap(), current);
+        let three_flags =
+            args("yard queue set gpu --starts false --pools a,b --time-limit-max none");
+        let changed = queue_settings(current.clone(), &three_flags).unwrap();
         assert_eq!((changed.starts, changed.accepts, changed.priority), (false, true, 3));
         assert_eq!((changed.pools.len(), changed.time_limit_max_ms), (2, None));
-        let any = queue_settings(present.clone(), &args("yard queue set gpu --pools any"));
-        assert!(any.unwrap().pools.is_empty());
-        let bad = args("yard queue create gpu --time-limit-default soon");
-        assert_eq!(queue_settings(present, &bad).unwrap_err().exit, 64);
+        let any_pool = queue_settings(current.clone(), &args("yard queue set gpu --pools any"));
+        assert!(any_pool.unwrap().pools.is_empty());
+        let invalid_duration = args("yard queue create gpu --time-limit-default soon");
+        assert_eq!(queue_settings(current, &invalid_duration).unwrap_err().exit, exit::USAGE);
     }
 }

@@ -1,4 +1,5 @@
-//! Changes to jobs: cancel, hold, release, suspend, resume, requeue, set, checkpoint.
+//! The commands that change submitted jobs: `cancel`, `hold`, `release`, `suspend`, `resume`,
+//! `requeue`, `set` and `checkpoint`.
 
 use crate::args::{CancelArgs, HoldArgs, JobsArgs, SetArgs};
 use crate::failure::{Failure, exit};
@@ -11,123 +12,133 @@ use yard_present::{text, view};
 use yard_proto::v1;
 use yard_sdk::select::{SelectedJob, resolve, resolve_one};
 
-/// The jobs that are meant, after asking where they are many.
+/// Resolves the job selectors. If they select many jobs, asks the user to confirm `action`.
 async fn chosen(
     session: &Session,
     args: &JobsArgs,
-    what: &str,
+    action: &str,
 ) -> Result<Vec<SelectedJob>, Failure> {
-    let chosen = resolve(session, &args.jobs).await?;
-    confirm_many(what, chosen.len(), args.yes)?;
-    Ok(chosen)
+    let jobs = resolve(session, &args.jobs).await?;
+    confirm_many(action, jobs.len(), args.yes)?;
+    Ok(jobs)
 }
 
-/// The ranges of a choice, as requests name them; `None`: the whole job.
-fn ranges(chosen: &SelectedJob) -> Vec<Option<v1::TaskRange>> {
-    let range = |range: &yard_common::id::TaskRange| {
+/// Returns the selected task ranges, one per request. A single `None` selects the whole job.
+fn ranges(selected: &SelectedJob) -> Vec<Option<v1::TaskRange>> {
+    let to_proto = |range: &yard_common::id::TaskRange| {
         Some(v1::TaskRange { first: range.first, len: range.len })
     };
-    if chosen.tasks.is_empty() { vec![None] } else { chosen.tasks.iter().map(range).collect() }
+    if selected.tasks.is_empty() {
+        vec![None]
+    } else {
+        selected.tasks.iter().map(to_proto).collect()
+    }
 }
 
-/// Does the same to each job, whatever becomes of the others; the last failure's code. What goes
-/// wrong with a job that was named alone is the failure of the command.
+/// Runs `action` on each job, and returns the last nonzero exit code, or 0. A failure is printed,
+/// and the remaining jobs are still processed. It is returned instead if only one job is selected,
+/// or if the cluster is unreachable.
 async fn to_each(
-    chosen: Vec<SelectedJob>,
-    act: impl AsyncFn(&SelectedJob) -> Result<u8, Failure>,
+    jobs: Vec<SelectedJob>,
+    action: impl AsyncFn(&SelectedJob) -> Result<u8, Failure>,
 ) -> Result<u8, Failure> {
-    let many = chosen.len() > 1;
-    let mut code = 0;
-    for one in chosen {
-        match act(&one).await {
+    let has_several_jobs = jobs.len() > 1;
+    let mut exit_code = 0;
+    for job in jobs {
+        match action(&job).await {
             Ok(0) => {}
-            Ok(bad) => code = bad,
-            // Nobody would answer for the rest either.
-            Err(failure) if !many || failure.exit == exit::UNREACHABLE => return Err(failure),
+            Ok(job_exit_code) => exit_code = job_exit_code,
+            // If the cluster is unreachable, the remaining jobs would fail too.
+            Err(failure) if !has_several_jobs || failure.exit == exit::UNREACHABLE => {
+                return Err(failure);
+            }
             Err(failure) => {
-                say(&format!("{one}: {}", failure.message));
-                code = failure.exit;
+                say(&format!("{job}: {}", failure.message));
+                exit_code = failure.exit;
             }
         }
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
-/// Asks jobs for a checkpoint. Nobody waits until it is written.
+/// Requests a checkpoint from the selected jobs, without waiting until it is written.
 pub(crate) async fn checkpoint(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
-    to_each(chosen(session, args, "checkpoint").await?, async |one| {
-        let mut ranks = 0;
-        let mut nodes = 0;
-        let mut missing = Vec::new();
-        let mut problem = String::new();
-        for tasks in ranges(one) {
-            let request = v1::CheckpointRequest { job_id: one.job, tasks };
-            let asked = session.client.checkpoint(request).await?;
-            (ranks, nodes) = (ranks + asked.ranks, nodes + asked.nodes);
-            missing.extend(asked.missing_nodes);
-            problem = if problem.is_empty() { asked.problem } else { problem };
+    to_each(chosen(session, args, "checkpoint").await?, async |selected| {
+        let mut rank_count = 0;
+        let mut node_count = 0;
+        let mut unreachable_nodes = Vec::new();
+        let mut first_problem = String::new();
+        for tasks in ranges(selected) {
+            let request = v1::CheckpointRequest { job_id: selected.job, tasks };
+            let response = session.client.checkpoint(request).await?;
+            rank_count += response.ranks;
+            node_count += response.nodes;
+            unreachable_nodes.extend(response.missing_nodes);
+            if first_problem.is_empty() {
+                first_problem = response.problem;
+            }
         }
-        let of = |count: u32, what: &str| match count {
-            1 => format!("1 {what}"),
-            count => format!("{count} {what}s"),
+        let pluralize = |count: u32, noun: &str| match count {
+            1 => format!("1 {noun}"),
+            count => format!("{count} {noun}s"),
         };
-        match ranks {
-            0 => say(&format!("{one}: no running rank can receive a checkpoint request")),
-            ranks => say(&format!(
-                "{one}: requested a checkpoint from {} on {}",
-                of(ranks, "rank"),
-                of(nodes, "node")
+        match rank_count {
+            0 => say(&format!("{selected}: no running rank can receive a checkpoint request")),
+            rank_count => say(&format!(
+                "{selected}: requested a checkpoint from {} on {}",
+                pluralize(rank_count, "rank"),
+                pluralize(node_count, "node")
             )),
         }
-        if !missing.is_empty() {
+        if !unreachable_nodes.is_empty() {
             say(&format!(
-                "{one}: cannot request a checkpoint on {}: {problem}",
-                missing.join(", ")
+                "{selected}: cannot request a checkpoint on {}: {first_problem}",
+                unreachable_nodes.join(", ")
             ));
         }
-        Ok(u8::from(ranks == 0 || !missing.is_empty()))
+        Ok(u8::from(rank_count == 0 || !unreachable_nodes.is_empty()))
     })
     .await
 }
 
-/// Ends jobs.
+/// Cancels the selected jobs or tasks.
 pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, Failure> {
-    to_each(chosen(session, &args.jobs, "cancel").await?, async |one| {
-        let mut tasks = 0;
-        for range in ranges(one) {
+    to_each(chosen(session, &args.jobs, "cancel").await?, async |selected| {
+        let mut task_count = 0;
+        for range in ranges(selected) {
             let request = v1::CancelRequest {
-                job_id: one.job,
+                job_id: selected.job,
                 tasks: range,
                 reason: args.reason.clone(),
                 ..v1::CancelRequest::default()
             };
-            tasks += session.client.cancel(request).await?.tasks;
+            task_count += session.client.cancel(request).await?.tasks;
         }
-        let outcome = if tasks == 0 { "" } else { " cancelled" };
-        say(&format!("{one}: {}{outcome}", affected(tasks)));
+        let outcome = if task_count == 0 { "" } else { " cancelled" };
+        say(&format!("{selected}: {}{outcome}", affected(task_count)));
         Ok(0)
     })
     .await
 }
 
-fn affected(tasks: u32) -> String {
-    match tasks {
+fn affected(task_count: u32) -> String {
+    match task_count {
         0 => "no tasks affected".into(),
         1 => "1 task".into(),
-        tasks => format!("{tasks} tasks"),
+        task_count => format!("{task_count} tasks"),
     }
 }
 
-/// Holds jobs.
+/// Holds the selected jobs, which keeps their pending tasks from starting.
 pub(crate) async fn hold(session: &Session, args: &HoldArgs) -> Result<u8, Failure> {
-    to_each(chosen(session, &args.jobs, "hold").await?, async |one| {
+    to_each(chosen(session, &args.jobs, "hold").await?, async |selected| {
         let request = v1::HoldRequest {
-            job_id: one.whole("hold")?,
+            job_id: selected.whole("hold")?,
             reason: args.reason.clone(),
             ..v1::HoldRequest::default()
         };
         session.client.hold(request).await?;
-        say(&format!("{one}: held"));
+        say(&format!("{selected}: held"));
         Ok(0)
     })
     .await
@@ -135,27 +146,27 @@ pub(crate) async fn hold(session: &Session, args: &HoldArgs) -> Result<u8, Failu
 
 /// Lets held jobs start.
 pub(crate) async fn release(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
-    to_each(chosen(session, args, "release").await?, async |one| {
-        let job_id = one.whole("release")?;
+    to_each(chosen(session, args, "release").await?, async |selected| {
+        let job_id = selected.whole("release")?;
         let request = v1::ReleaseRequest { job_id, ..v1::ReleaseRequest::default() };
         session.client.release(request).await?;
-        say(&format!("{one}: released"));
+        say(&format!("{selected}: released"));
         Ok(0)
     })
     .await
 }
 
-/// Stops what runs of jobs, and keeps all of them from starting.
+/// Stops the running tasks of the selected jobs, and keeps all their tasks from starting.
 pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Failure> {
-    to_each(chosen(session, &args.jobs, "suspend").await?, async |one| {
+    to_each(chosen(session, &args.jobs, "suspend").await?, async |selected| {
         let request = v1::SuspendRequest {
-            job_id: one.whole("suspend")?,
+            job_id: selected.whole("suspend")?,
             reason: args.reason.clone(),
             ..v1::SuspendRequest::default()
         };
-        let changed = session.client.suspend(request).await?;
-        say(&format!("{one}: suspended; resume it with `yard resume {one}`"));
-        for warning in &changed.warnings {
+        let response = session.client.suspend(request).await?;
+        say(&format!("{selected}: suspended; resume it with `yard resume {selected}`"));
+        for warning in &response.warnings {
             say(&format!("warning: {}", view::submission::warning(warning)));
         }
         Ok(0)
@@ -165,52 +176,56 @@ pub(crate) async fn suspend(session: &Session, args: &HoldArgs) -> Result<u8, Fa
 
 /// Lets suspended jobs start again.
 pub(crate) async fn resume(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
-    to_each(chosen(session, args, "resume").await?, async |one| {
-        let job_id = one.whole("resume")?;
+    to_each(chosen(session, args, "resume").await?, async |selected| {
+        let job_id = selected.whole("resume")?;
         let request = v1::ResumeRequest { job_id, ..v1::ResumeRequest::default() };
         session.client.resume(request).await?;
-        say(&format!("{one}: resumed"));
+        say(&format!("{selected}: resumed"));
         Ok(0)
     })
     .await
 }
 
-/// Stops what runs of jobs, and queues it again.
+/// Stops the selected tasks that are running, and queues them again.
 pub(crate) async fn requeue(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
-    to_each(chosen(session, args, "requeue").await?, async |one| {
-        let mut tasks = 0;
-        for range in ranges(one) {
+    to_each(chosen(session, args, "requeue").await?, async |selected| {
+        let mut task_count = 0;
+        for range in ranges(selected) {
             let request =
-                v1::RequeueRequest { job_id: one.job, tasks: range, ..Default::default() };
-            let answer = session.client.requeue(request).await.map_err(Failure::from);
-            tasks += answer.map_err(|failure| hint_retry(failure, one))?.tasks;
+                v1::RequeueRequest { job_id: selected.job, tasks: range, ..Default::default() };
+            let result = session.client.requeue(request).await.map_err(Failure::from);
+            task_count += result.map_err(|failure| hint_retry(failure, selected))?.tasks;
         }
-        match tasks {
-            0 => say(&format!("{one}: no running tasks to requeue")),
-            tasks => say(&format!("{one}: {} stopped and requeued", affected(tasks))),
+        match task_count {
+            0 => say(&format!("{selected}: no running tasks to requeue")),
+            task_count => {
+                say(&format!("{selected}: {} stopped and requeued", affected(task_count)))
+            }
         }
         Ok(0)
     })
     .await
 }
 
-/// In Slurm the same word starts a job again that has ended.
-fn hint_retry(mut failure: Failure, job: &SelectedJob) -> Failure {
+/// Suggests `yard retry` if the job has finished, because Slurm's `requeue` also restarts finished
+/// jobs.
+fn hint_retry(mut failure: Failure, selected: &SelectedJob) -> Failure {
     if failure.code == Some(ErrorCode::WrongState.to_string()) {
-        failure.hint = format!("the job has finished; to submit it again: yard retry {}", job.job);
+        failure.hint =
+            format!("the job has finished; to submit it again: yard retry {}", selected.job);
     }
     failure
 }
 
-/// Changes a job, and says what was and what is.
+/// Changes a job's settings, and prints their old and new values.
 pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure> {
-    let one = resolve_one(session, &args.job).await?;
-    let job_id = one.whole("set")?;
+    let selected = resolve_one(session, &args.job).await?;
+    let job_id = selected.whole("set")?;
     let time_limit_ms = match &args.time_limit {
         None => None,
         Some(text) => {
-            let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-            Some(new_limit(text, answer.job.unwrap_or_default().time_limit_ms)?)
+            let response = session.client.job(v1::GetJobRequest { job_id }).await?;
+            Some(new_limit(text, response.job.unwrap_or_default().time_limit_ms)?)
         }
     };
     let request = v1::AdjustRequest {
@@ -220,56 +235,70 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
         running_max: args.max_running,
         ..v1::AdjustRequest::default()
     };
-    let answer = session.client.adjust(request).await?;
-    let before = answer.before.unwrap_or_default();
-    let after = answer.after.unwrap_or_default();
-    let mut changes = differences(&before, &after);
-    if after.deadline_cluster_ms.is_some() && before.time_limit_ms != after.time_limit_ms {
-        let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-        let job = answer.job.unwrap_or_default();
-        let now = answer.now.unwrap_or_default();
+    let response = session.client.adjust(request).await?;
+    let old_job = response.before.unwrap_or_default();
+    let new_job = response.after.unwrap_or_default();
+    let mut changes = differences(&old_job, &new_job);
+    if new_job.deadline_cluster_ms.is_some() && old_job.time_limit_ms != new_job.time_limit_ms {
+        let response = session.client.job(v1::GetJobRequest { job_id }).await?;
+        let job = response.job.unwrap_or_default();
+        let now = response.now.unwrap_or_default();
         changes.extend(
             view::job::left(&job, &now)
-                .map(|left| format!("the running attempt has {left} left\n")),
+                .map(|time_left| format!("the running attempt has {time_left} left\n")),
         );
     }
-    session.show(&view::job_details::adjusted(job_id, &before, &after, changes))?;
+    session.show(&view::job_details::adjusted(job_id, &old_job, &new_job, changes))?;
     Ok(0)
 }
 
-/// A limit that is given as it shall be, or relative to what it is. 0 stands for none.
-fn new_limit(text: &str, present: Option<u64>) -> Result<u64, Failure> {
+/// Parses `--time-limit`, which is absolute (`2d`) or relative to `current_ms` (`+12h`, `-1h`).
+/// Returns the new limit in milliseconds; 0 means no limit.
+fn new_limit(text: &str, current_ms: Option<u64>) -> Result<u64, Failure> {
     if text == "none" {
         return Ok(0);
     }
     let sign = text.chars().next().filter(|sign| matches!(sign, '+' | '-'));
-    let read = |text: &str| {
+    let parse_duration = |text: &str| {
         text.parse::<DurationMs>()
-            .map_err(|why| Failure::usage(format!("--time-limit {text:?}: {why}"), ""))
+            .map_err(|error| Failure::usage(format!("--time-limit {text:?}: {error}"), ""))
     };
-    let Some(sign) = sign else { return Ok(read(text)?.ms()) };
-    let change = read(&text[1..])?.ms();
+    let Some(sign) = sign else { return Ok(parse_duration(text)?.ms()) };
+    let change_ms = parse_duration(&text[1..])?.ms();
     let hint = "give an absolute limit, such as 2d";
-    let present =
-        present.ok_or_else(|| Failure::usage("the job has no time limit to change", hint))?;
-    let new = if sign == '+' { present.checked_add(change) } else { present.checked_sub(change) };
-    let new = new.filter(|new| *new > 0 && DurationMs::new(*new).is_some());
-    let message = format!("{} {text} is not a valid time limit", text::duration(present));
-    new.ok_or_else(|| Failure::usage(message, hint))
+    let current_ms =
+        current_ms.ok_or_else(|| Failure::usage("the job has no time limit to change", hint))?;
+    let limit_ms = if sign == '+' {
+        current_ms.checked_add(change_ms)
+    } else {
+        current_ms.checked_sub(change_ms)
+    };
+    let limit_ms = limit_ms.filter(|ms| *ms > 0 && DurationMs::new(*ms).is_some());
+    let message = format!("{} {text} is not a valid time limit", text::duration(current_ms));
+    limit_ms.ok_or_else(|| Failure::usage(message, hint))
 }
 
-/// Lines `field: old -> new` of what changed.
-fn differences(before: &v1::Job, after: &v1::Job) -> String {
-    let limit = |ms: Option<u64>| ms.map_or("none".into(), text::duration);
-    let running = |max: Option<u32>| max.map_or("no limit".into(), |max| max.to_string());
+/// Returns a line `field: old -> new` for each changed setting, or a message that none changed.
+fn differences(old_job: &v1::Job, new_job: &v1::Job) -> String {
+    let format_time_limit = |ms: Option<u64>| ms.map_or("none".into(), text::duration);
+    let format_running_max =
+        |max: Option<u32>| max.map_or("no limit".into(), |max| max.to_string());
     let fields = [
-        ("priority", before.priority.to_string(), after.priority.to_string()),
-        ("time limit", limit(before.time_limit_ms), limit(after.time_limit_ms)),
-        ("tasks at a time", running(before.running_max), running(after.running_max)),
+        ("priority", old_job.priority.to_string(), new_job.priority.to_string()),
+        (
+            "time limit",
+            format_time_limit(old_job.time_limit_ms),
+            format_time_limit(new_job.time_limit_ms),
+        ),
+        (
+            "tasks at a time",
+            format_running_max(old_job.running_max),
+            format_running_max(new_job.running_max),
+        ),
     ];
-    let changed = fields.iter().filter(|(_, old, new)| old != new);
+    let changed_fields = fields.iter().filter(|(_, old, new)| old != new);
     let lines: String =
-        changed.map(|(field, old, new)| format!("{field}: {old} -> {new}\n")).collect();
+        changed_fields.map(|(field, old, new)| format!("{field}: {old} -> {new}\n")).collect();
     if lines.is_empty() {
         "nothing changed: the job already has these settings\n".into()
     } else {
@@ -283,24 +312,28 @@ mod tests {
 
     #[test]
     fn limits_are_absolute_or_relative() {
-        let hour = 3_600_000;
-        assert_eq!(new_limit("2h", None), Ok(2 * hour));
-        assert_eq!(new_limit("+12h", Some(hour)), Ok(13 * hour));
-        assert_eq!(new_limit("-30m", Some(hour)), Ok(hour / 2));
-        assert_eq!(new_limit("none", Some(hour)), Ok(0));
-        for (text, present) in
-            [("+1h", None), ("-1h", Some(hour)), ("-2h", Some(hour)), ("soon", None), ("+", None)]
-        {
-            assert_eq!(new_limit(text, present).unwrap_err().exit, 64, "{text}");
+        let hour_ms = 3_600_000;
+        assert_eq!(new_limit("2h", None), Ok(2 * hour_ms));
+        assert_eq!(new_limit("+12h", Some(hour_ms)), Ok(13 * hour_ms));
+        assert_eq!(new_limit("-30m", Some(hour_ms)), Ok(hour_ms / 2));
+        assert_eq!(new_limit("none", Some(hour_ms)), Ok(0));
+        for (text, current_ms) in [
+            ("+1h", None),
+            ("-1h", Some(hour_ms)),
+            ("-2h", Some(hour_ms)),
+            ("soon", None),
+            ("+", None),
+        ] {
+            assert_eq!(new_limit(text, current_ms).unwrap_err().exit, exit::USAGE, "{text}");
         }
-        assert!(new_limit("+400d", Some(hour)).is_err(), "past the longest");
+        assert!(new_limit("+400d", Some(hour_ms)).is_err(), "exceeds the longest duration");
     }
 
     #[test]
     fn what_changed_is_said() {
-        let before = v1::Job { priority: 0, time_limit_ms: None, ..v1::Job::default() };
-        let after = v1::Job { priority: 5, time_limit_ms: Some(3_600_000), ..before.clone() };
-        assert_eq!(differences(&before, &after), "priority: 0 -> 5\ntime limit: none -> 1h\n");
-        assert!(differences(&after, &after).starts_with("nothing changed"));
+        let old_job = v1::Job { priority: 0, time_limit_ms: None, ..v1::Job::default() };
+        let new_job = v1::Job { priority: 5, time_limit_ms: Some(3_600_000), ..old_job.clone() };
+        assert_eq!(differences(&old_job, &new_job), "priority: 0 -> 5\ntime limit: none -> 1h\n");
+        assert!(differences(&new_job, &new_job).starts_with("nothing changed"));
     }
 }

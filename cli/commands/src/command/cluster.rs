@@ -1,4 +1,4 @@
-//! The coordinators: how they are, who votes, who leads.
+//! `yard cluster`: the status of the coordinators, their membership and the leadership.
 
 use super::raise_level::raise_level;
 use crate::args::ClusterCommand;
@@ -10,14 +10,14 @@ use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::view;
 use yard_proto::v1;
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard cluster`.
 pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Result<u8, Failure> {
     match command {
         ClusterCommand::Status => status(session).await?,
         ClusterCommand::Token { life } => {
             let request = v1::CreateMemberTokenRequest { life_ms: life.ms(), ..Default::default() };
-            let answer = session.client.member_token(request).await?;
-            super::users::print_token(session, answer.token, answer.expires_wall_ms)?;
+            let response = session.client.member_token(request).await?;
+            super::users::print_token(session, response.token, response.expires_wall_ms)?;
         }
         ClusterCommand::Add { member } => {
             let request = v1::AddMemberRequest { member_id: *member };
@@ -27,14 +27,15 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
         ClusterCommand::Remove { member, force, yes } => {
             remove(session, *member, *force, *yes).await?
         }
-        // The package `yard` runs these: they need the backup format of the coordinator.
+        // The package `yard` implements these, because they need the coordinator's backup format.
         ClusterCommand::Snapshot(_) => {}
         ClusterCommand::TransferLeader { member } => {
+            // Id 0 selects the most up-to-date coordinator.
             let request = v1::TransferLeaderRequest { member_id: member.unwrap_or(0) };
-            let answer = session.client.transfer_leader(request).await?;
+            let response = session.client.transfer_leader(request).await?;
             say(&format!(
                 "coordinator {} is now the leader",
-                answer.leader.unwrap_or_default().member_id
+                response.leader.unwrap_or_default().member_id
             ));
         }
         ClusterCommand::RaiseLevel { level, yes } => raise_level(session, *level, *yes).await?,
@@ -44,10 +45,11 @@ pub(crate) async fn cluster(session: &Session, command: &ClusterCommand) -> Resu
 
 async fn status(session: &Session) -> Result<(), Failure> {
     let status = session.client.status(v1::StatusRequest::default()).await?;
-    let data =
+    let replication =
         match session.client.replication_status(v1::ReplicationStatusRequest::default()).await {
-            Ok(data) => Some(data),
-            // It needs a cluster-wide role, and a coordinator that has the call.
+            Ok(replication) => Some(replication),
+            // The call fails if the user has no cluster-wide role, or if the coordinator is too
+            // old.
             Err(ClientError::Denied(_)) => None,
             Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => None,
             Err(error) => {
@@ -55,63 +57,65 @@ async fn status(session: &Session) -> Result<(), Failure> {
                 None
             }
         };
-    session.show(&view::cluster::cluster_with_data(&status, data.as_ref()))
+    session.show(&view::cluster::cluster_with_data(&status, replication.as_ref()))
 }
 
 /// Moves a coordinator's data to the others, and removes it.
-async fn remove(session: &Session, member: u64, force: bool, yes: bool) -> Result<(), Failure> {
-    // With `--yes`, the leader decides: repeating a removal is no error.
+async fn remove(session: &Session, member_id: u64, force: bool, yes: bool) -> Result<(), Failure> {
+    // With `--yes`, skip the check for an unknown id, so that repeating a removal is not an error.
     if !yes {
         let members = session.client.status(v1::StatusRequest { brief: true }).await?.members;
-        if members.iter().all(|known| known.id != member) {
-            let message = format!("there is no coordinator {member}");
+        if members.iter().all(|coordinator| coordinator.id != member_id) {
+            let message = format!("there is no coordinator {member_id}");
             let fix = "`yard cluster status` lists the coordinators with their ids";
             return Err(Failure::new(exit::NOT_FOUND, message, fix));
         }
     }
-    let loss = if force { ", and data that cannot be moved off it is lost" } else { "" };
-    let question =
-        format!("Coordinator {member} cannot rejoin under this id{loss}. Remove it permanently?");
+    let loss_note = if force { ", and data that cannot be moved off it is lost" } else { "" };
+    let question = format!(
+        "Coordinator {member_id} cannot rejoin under this id{loss_note}. Remove it permanently?"
+    );
     confirm(&question, yes)?;
-    let request = v1::DecommissionMemberRequest { member_id: member, force };
-    let mut shown = String::new();
+    let request = v1::DecommissionMemberRequest { member_id, force };
+    let mut last_progress = String::new();
     let removal = loop {
         let removal = match session.client.decommission_member(request).await {
             Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => {
-                return remove_unchecked(session, member).await;
+                return remove_unchecked(session, member_id).await;
             }
-            answer => answer?,
+            result => result?,
         };
         if removal.is_removed {
             break removal;
         }
-        let progress = view::replication::progress(member, &removal);
-        if progress != shown {
+        let progress = view::replication::progress(member_id, &removal);
+        if progress != last_progress {
             say(&progress);
-            shown = progress;
+            last_progress = progress;
         }
     };
-    for lost in &removal.lost {
-        say(&format!("lost: {lost}"));
+    for lost_item in &removal.lost {
+        say(&format!("lost: {lost_item}"));
     }
     for warning in &removal.warnings {
         say(&format!("warning: {warning}"));
     }
-    say_removed(member);
+    say_removed(member_id);
     Ok(())
 }
 
-/// Removes a coordinator through an older call. A leader without the new one moves no data.
-async fn remove_unchecked(session: &Session, member: u64) -> Result<(), Failure> {
+/// Removes a coordinator with `RemoveMember`, for clusters that do not support
+/// `DecommissionMember`. A leader of such a version does not move the coordinator's data first.
+async fn remove_unchecked(session: &Session, member_id: u64) -> Result<(), Failure> {
     say("warning: a coordinator runs a version that does not move stored data; if it is the \
          leader, outputs and logs that only the removed coordinator has are lost");
-    session.client.remove_member(v1::RemoveMemberRequest { member_id: member }).await?;
-    say_removed(member);
+    session.client.remove_member(v1::RemoveMemberRequest { member_id }).await?;
+    say_removed(member_id);
     Ok(())
 }
 
-fn say_removed(member: u64) {
-    say(&format!("coordinator {member} removed"));
+fn say_removed(member_id: u64) {
+    say(&format!("coordinator {member_id} removed"));
     say("next: stop it, and run `yard coordinator reset` on its machine to delete its data");
     say("note: service accounts know only the coordinators that existed when their credentials \
          were created; run `yard user credential NAME` again, or set YARD_ADDR for them");

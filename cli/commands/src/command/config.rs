@@ -11,25 +11,25 @@ use yard_sdk::pages::Rows;
 
 const NO_EFFECT: &str = "cluster settings are deprecated and have no effect";
 
-/// Settings of the cluster.
+/// Runs `yard config ls`, `set` or `unset`. `set` accepts only `valid_names`.
 pub(crate) async fn config(
     session: &Session,
     command: &ConfigCommand,
-    valid: &[&str],
+    valid_names: &[&str],
 ) -> Result<u8, Failure> {
     match command {
         ConfigCommand::Ls => {
             let Rows { rows: settings, .. } = all_pages(|page| async move {
                 let request = v1::ListSettingsRequest { page: Some(page) };
-                let answer = session.client.settings(request).await?;
-                Ok((answer.settings, answer.page))
+                let response = session.client.settings(request).await?;
+                Ok((response.settings, response.page))
             })
             .await?;
             session.list(&view::admin::settings(&settings))?;
             say(&format!("warning: {NO_EFFECT}"));
         }
         ConfigCommand::Set { name, value } => {
-            check_name(name, valid)?;
+            check_name(name, valid_names)?;
             set_setting(session, name, Some(value.clone())).await?;
             say(&format!("{name} = {value}"));
         }
@@ -37,21 +37,22 @@ pub(crate) async fn config(
             set_setting(session, name, None).await?;
             say(&format!("{name} removed; {NO_EFFECT}"));
         }
-        // Of this machine; answered before a cluster is asked.
+        // These need no cluster, so `command::run` has already handled them.
         ConfigCommand::Contexts | ConfigCommand::Use { .. } => {}
     }
     Ok(0)
 }
 
+/// Stores a setting, or deletes it if `value` is `None`.
 async fn set_setting(session: &Session, name: &str, value: Option<String>) -> Result<(), Failure> {
     let request = v1::SetSettingRequest { name: name.to_string(), value, ..Default::default() };
     session.client.set_setting(request).await?;
     Ok(())
 }
 
-/// Refuses a setting that nothing would read.
-fn check_name(name: &str, valid: &[&str]) -> Result<(), Failure> {
-    if valid.contains(&name) {
+/// Rejects a name that is not in `valid_names`, because such a setting would have no effect.
+fn check_name(name: &str, valid_names: &[&str]) -> Result<(), Failure> {
+    if valid_names.contains(&name) {
         return Ok(());
     }
     let hint = "use `yard pool set`, `yard queue set`, `yard workspace set`, or the configuration \
@@ -62,12 +63,13 @@ fn check_name(name: &str, valid: &[&str]) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::exit;
 
     #[test]
     fn a_setting_that_nothing_reads_is_refused_with_the_alternatives() {
         assert_eq!(check_name("a", &["a"]), Ok(()));
         let failure = check_name("c", &[]).unwrap_err();
-        assert_eq!(failure.exit, 64);
+        assert_eq!(failure.exit, exit::USAGE);
         assert!(failure.message.contains("\"c\"") && failure.message.ends_with("have no effect"));
         assert!(failure.hint.contains("yard pool set"));
     }

@@ -33,18 +33,18 @@ struct IssuedCredential<'a> {
 
 /// Creates a credential, and prints it or writes it to a file.
 pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(), Failure> {
-    let name = &args.user;
+    let user_name = &args.user;
     check(args)?;
-    let user = session.client.user(v1::GetUserRequest { user: name.clone() }).await?.user;
+    let user = session.client.user(v1::GetUserRequest { user: user_name.clone() }).await?.user;
     if args.rotate {
-        let request = v1::RevokeRequest { user: name.clone(), ..Default::default() };
+        let request = v1::RevokeRequest { user: user_name.clone(), ..Default::default() };
         session.client.revoke(request).await?;
-        say(&format!("all earlier credentials and certificates of {name} revoked"));
+        say(&format!("all earlier credentials and certificates of {user_name} revoked"));
     }
-    let credential = issue(session, name, args.life.ms()).await?;
+    let credential = issue(session, user_name, args.life.ms()).await?;
     let secret = credential.reveal();
     let expires_wall_ms = credential.identity.peer().not_after_wall_ms;
-    let usage = match &args.file {
+    let usage_hint = match &args.file {
         Some(file) => {
             let line = Zeroizing::new(format!("{}\n", *secret));
             files::write_durably(file, line.as_bytes(), files::PRIVATE).map_err(|error| {
@@ -53,16 +53,21 @@ pub(super) async fn create(session: &Session, args: &CredentialArgs) -> Result<(
             format!("set YARD_CREDENTIAL_FILE={}", text::quoted(&file.display().to_string()))
         }
         None => {
-            let value =
-                to_value(IssuedCredential { user: name, credential: &secret, expires_wall_ms });
+            let value = to_value(IssuedCredential {
+                user: user_name,
+                credential: &secret,
+                expires_wall_ms,
+            });
             let line = format!("{}\n", *secret);
             session.show(&Item::new("Credential", secret.to_string(), value, line))?;
             "store it as a secret, and pass it in YARD_CREDENTIAL".into()
         }
     };
     let expiry = text::moment(expires_wall_ms);
-    say(&format!("anyone who has this credential can act as {name} until {expiry}; {usage}"));
-    say(&access::roles_line(name, &user.unwrap_or_default().grants));
+    say(&format!(
+        "anyone who has this credential can act as {user_name} until {expiry}; {usage_hint}"
+    ));
+    say(&access::roles_line(user_name, &user.unwrap_or_default().grants));
     Ok(())
 }
 
@@ -73,68 +78,71 @@ fn check(args: &CredentialArgs) -> Result<(), Failure> {
         return Err(Failure::usage(message, "give a lifetime from 1m to 365d"));
     }
     let Some(file) = &args.file else { return Ok(()) };
-    let shown = file.display();
+    let display_path = file.display();
     if file == Path::new("-") {
         return Err(Failure::usage("--file needs a path", "omit --file to print the credential"));
     }
-    if let Ok(found) = file.symlink_metadata()
-        && !(args.rotate && found.is_file())
+    if let Ok(metadata) = file.symlink_metadata()
+        && !(args.rotate && metadata.is_file())
     {
         let fix =
             "choose a new file; --rotate replaces a file, and revokes all earlier credentials";
-        return Err(Failure::new(exit::REFUSED, format!("{shown} already exists"), fix));
+        return Err(Failure::new(exit::REFUSED, format!("{display_path} already exists"), fix));
     }
     let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
     rustix::fs::access(directory.unwrap_or(Path::new(".")), rustix::fs::Access::WRITE_OK).map_err(
         |error| {
             let fix = "choose a directory that exists, and that you can write to";
-            Failure::new(exit::REFUSED, format!("cannot create {shown}: {error}"), fix)
+            Failure::new(exit::REFUSED, format!("cannot create {display_path}: {error}"), fix)
         },
     )
 }
 
-/// Generates a key, and has the cluster certify it.
-async fn issue(session: &Session, user: &str, life_ms: u64) -> Result<Credential, Failure> {
+/// Generates a private key, and requests a certificate for it from the cluster.
+async fn issue(session: &Session, user: &str, lifetime_ms: u64) -> Result<Credential, Failure> {
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
     let addresses = status.members.into_iter().map(|member| member.address).collect();
-    let key = KeyRequest::new().map_err(ClientError::from)?;
+    let key_request = KeyRequest::new().map_err(ClientError::from)?;
     let request = v1::CreateCredentialRequest {
         user: user.into(),
-        csr_der: key.der().to_vec().into(),
-        life_ms,
+        csr_der: key_request.der().to_vec().into(),
+        life_ms: lifetime_ms,
         ..Default::default()
     };
-    let answer = session.client.create_credential(request).await?;
-    let authorities: Vec<_> = answer.trust_der.iter().map(|der| der.to_vec().into()).collect();
+    let response = session.client.create_credential(request).await?;
+    let authorities: Vec<_> = response.trust_der.iter().map(|der| der.to_vec().into()).collect();
     let trust = Trust::from_certificates(&authorities).map_err(ClientError::from)?;
-    let certificate = answer.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
-    let identity = key.complete(certificate, trust).map_err(ClientError::from)?;
+    let certificate = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
+    let identity = key_request.complete(certificate, trust).map_err(ClientError::from)?;
     Ok(Credential { addresses, identity })
 }
 
-/// Revokes the one credential in a file.
+/// Revokes only the credential that is stored in `file`, after checking that it belongs to `user`
+/// in this cluster.
 pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> Result<(), Failure> {
-    let name = &user.name;
-    let shown = file.display();
-    let all = format!("to revoke all of the user's credentials: yard user revoke {name}");
+    let user_name = &user.name;
+    let display_path = file.display();
+    let revoke_all_hint =
+        format!("to revoke all of the user's credentials: yard user revoke {user_name}");
     let bytes = Zeroizing::new(input::read(file, JOB_FILE_BYTES_MAX)?);
-    let credential = Credential::parse(&String::from_utf8_lossy(&bytes))
-        .map_err(|error| Failure::usage(format!("cannot read {shown}: {error}"), &all))?;
+    let credential = Credential::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| {
+        Failure::usage(format!("cannot read {display_path}: {error}"), &revoke_all_hint)
+    })?;
     let peer = credential.identity.peer();
     let cluster_id = session.client.who_am_i(v1::WhoAmIRequest {}).await?.cluster_id;
     if peer.principal != Principal::User(PrincipalId(user.id))
         || convert::cluster_id_bytes(peer.cluster) != cluster_id
     {
-        let message = format!("{shown} is not a credential of {name} in this cluster");
-        return Err(Failure::usage(message, all));
+        let message = format!("{display_path} is not a credential of {user_name} in this cluster");
+        return Err(Failure::usage(message, revoke_all_hint));
     }
     let request = v1::RevokeRequest {
         serial: peer.serial.clone().into(),
-        reason: format!("a credential of {name}"),
+        reason: format!("a credential of {user_name}"),
         expires_wall_ms: peer.not_after_wall_ms,
         ..Default::default()
     };
     session.client.revoke(request).await?;
-    say(&format!("credential revoked; other credentials of {name} stay valid"));
+    say(&format!("credential revoked; other credentials of {user_name} stay valid"));
     Ok(())
 }

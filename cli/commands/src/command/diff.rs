@@ -14,16 +14,20 @@ use yard_present::view::diff::{self, Difference, Side};
 use yard_runtime::digest::{Hash, Sha256};
 use yard_sdk::inspect::side;
 
-/// A larger file gets no patch.
+/// Files larger than this are reported as changed, but without a patch.
 const PATCH_BYTES_MAX: u64 = 1 << 20;
 
+/// Runs `yard diff`.
 pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failure> {
     let sides = [side(session, &args.first).await?, side(session, &args.second).await?];
     let mut differences = diff::compare(&sides);
-    let code = sides[0].details.code.as_ref().zip(sides[1].details.code.as_ref());
-    if !args.no_code && code.is_some_and(|(a, b)| a.tree != b.tree) {
+    let [first, second] = &sides;
+    let code_bundles = first.details.code.as_ref().zip(second.details.code.as_ref());
+    let has_different_code =
+        code_bundles.is_some_and(|(first_code, second_code)| first_code.tree != second_code.tree);
+    if !args.no_code && has_different_code {
         match compare_code(session, &sides).await {
-            Ok(files) => differences.extend(files),
+            Ok(file_differences) => differences.extend(file_differences),
             Err(failure) => say(&format!("warning: cannot compare the files: {}", failure.message)),
         }
     }
@@ -38,72 +42,87 @@ pub(crate) async fn diff(session: &Session, args: &DiffArgs) -> Result<u8, Failu
     Ok(0)
 }
 
+/// Downloads the code of both jobs to a temporary directory, and returns the files that differ.
 async fn compare_code(session: &Session, sides: &[Side; 2]) -> Result<Vec<Difference>, Failure> {
-    let failed = |error: io::Error| Failure::local(&error, "");
-    let private = fs::Permissions::from_mode(0o700);
-    let directory = tempfile::Builder::new().permissions(private).tempdir().map_err(failed)?;
+    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let owner_only = fs::Permissions::from_mode(0o700);
+    let directory =
+        tempfile::Builder::new().permissions(owner_only).tempdir().map_err(to_failure)?;
     let roots = ["a", "b"].map(|name| directory.path().join(name));
     for (job, root) in sides.iter().filter_map(|side| side.details.job.as_ref()).zip(&roots) {
         session.job(&job.id.to_string()).await?.download("code", root).await?;
     }
-    let a = list(&roots[0]).map_err(failed)?;
-    let b = list(&roots[1]).map_err(failed)?;
-    let difference = |path: &PathBuf| {
-        let entries = [a.get(path), b.get(path)];
-        let text = |at: usize| match entries[at] {
+    let [first_root, second_root] = &roots;
+    let first_files = list(first_root).map_err(to_failure)?;
+    let second_files = list(second_root).map_err(to_failure)?;
+    let file_difference = |path: &PathBuf| {
+        let first_entry = first_files.get(path);
+        let second_entry = second_files.get(path);
+        // `None` for a large, binary or unreadable file, which gets no patch.
+        let text_for_patch = |root: &Path, entry: Option<&Entry>| match entry {
             None => Some(String::new()),
             Some(Entry::Link(target)) => Some(format!("symlink to {}\n", target.display())),
             Some(Entry::File { bytes: ..=PATCH_BYTES_MAX, .. }) => {
-                fs::read_to_string(roots[at].join(path)).ok().filter(|it| !it.contains('\0'))
+                fs::read_to_string(root.join(path)).ok().filter(|text| !text.contains('\0'))
             }
             Some(Entry::File { .. }) => None,
         };
-        let size = |entry: &Entry| if let Entry::File { bytes, .. } = entry { *bytes } else { 0 };
+        let size_bytes =
+            |entry: &Entry| if let Entry::File { bytes, .. } = entry { *bytes } else { 0 };
+        let sizes = [first_entry.map(size_bytes), second_entry.map(size_bytes)];
+        let first_text = text_for_patch(first_root.as_path(), first_entry);
+        let second_text = text_for_patch(second_root.as_path(), second_entry);
         Difference::of_file(
             &path.to_string_lossy(),
-            entries.map(|it| it.map(size)),
-            text(0).zip(text(1)).map(Into::into),
+            sizes,
+            first_text.zip(second_text).map(Into::into),
         )
     };
-    let changed: BTreeSet<&PathBuf> =
-        a.keys().chain(b.keys()).filter(|path| a.get(*path) != b.get(*path)).collect();
-    Ok(changed.into_iter().map(difference).collect())
+    let all_paths = first_files.keys().chain(second_files.keys());
+    let changed_paths: BTreeSet<&PathBuf> =
+        all_paths.filter(|path| first_files.get(*path) != second_files.get(*path)).collect();
+    Ok(changed_paths.into_iter().map(file_difference).collect())
 }
 
+/// The properties by which a file or symlink is compared.
 #[derive(PartialEq)]
 enum Entry {
     File { bytes: u64, mode: u32, hash: Hash },
     Link(PathBuf),
 }
 
+/// Returns all files and symlinks below `root`, by their relative paths.
 fn list(root: &Path) -> io::Result<BTreeMap<PathBuf, Entry>> {
-    let mut found = BTreeMap::new();
-    let mut directories = vec![PathBuf::new()];
-    while let Some(directory) = directories.pop() {
+    let mut files = BTreeMap::new();
+    let mut pending_directories = vec![PathBuf::new()];
+    while let Some(directory) = pending_directories.pop() {
         for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
             let path = directory.join(entry.file_name());
             let metadata = entry.metadata()?;
             if metadata.is_dir() {
-                directories.push(path);
+                pending_directories.push(path);
             } else if metadata.is_symlink() {
-                found.insert(path, Entry::Link(fs::read_link(entry.path())?));
+                files.insert(path, Entry::Link(fs::read_link(entry.path())?));
             } else {
-                let bytes = metadata.len();
+                let size_bytes = metadata.len();
                 let mode = metadata.permissions().mode();
-                found.insert(path, Entry::File { bytes, mode, hash: hash(&entry.path())? });
+                files.insert(
+                    path,
+                    Entry::File { bytes: size_bytes, mode, hash: hash(&entry.path())? },
+                );
             }
         }
     }
-    Ok(found)
+    Ok(files)
 }
 
 fn hash(path: &Path) -> io::Result<Hash> {
     let mut file = BufReader::new(File::open(path)?);
-    let mut hash = Sha256::default();
+    let mut hasher = Sha256::default();
     while let len @ 1.. = file.fill_buf()?.len() {
-        hash.update(file.buffer());
+        hasher.update(file.buffer());
         file.consume(len);
     }
-    Ok(hash.finish())
+    Ok(hasher.finish())
 }

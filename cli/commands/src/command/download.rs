@@ -10,31 +10,36 @@ use yard_sdk::files::{FileScope, Place};
 
 /// Runs `files get`.
 pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Failure> {
-    let (place, rest) = Place::read(&args.words)?;
-    let to = match rest {
+    let (place, remaining_args) = Place::read(&args.words)?;
+    let destination = match remaining_args {
         [] => None,
-        [to] => Some(Path::new(to)),
-        [_, more, ..] => {
+        [destination] => Some(Path::new(destination)),
+        [_, extra_arg, ..] => {
             return Err(Failure::usage(
-                format!("unexpected argument {more:?}"),
+                format!("unexpected argument {extra_arg:?}"),
                 "give only one destination",
             ));
         }
     };
-    Ok(exit_code(&download::get(session, &place, &args.spot.scope(), to, args.per_node).await?))
+    let summary =
+        download::get(session, &place, &args.spot.scope(), destination, args.per_node).await?;
+    Ok(exit_code(&summary))
 }
 
-/// Refuses `--fetch` for a job without outputs, and where it would overwrite files.
-pub(super) fn check_fetch(prepared: &PreparedJob, to: &Path) -> Result<(), Failure> {
-    if prepared.spec.outputs.0.is_empty() {
+/// Rejects `--fetch` if the job declares no outputs, or if the download could overwrite files.
+pub(super) fn check_fetch(prepared: &PreparedJob, destination: &Path) -> Result<(), Failure> {
+    let outputs = &prepared.spec.outputs.0;
+    if outputs.is_empty() {
         let hint = "add outputs: [model] to the job file, and have the job write into \
              $YARD_OUTPUT_MODEL";
         return Err(Failure::usage("--fetch: the job has no outputs", hint));
     }
-    let is_taken = |at: &PathBuf| at.read_dir().is_ok_and(|mut found| found.next().is_some());
-    let places = prepared.spec.outputs.0.keys().map(|name| to.join(name.as_str()));
-    if let Some(taken) = places.into_iter().find(is_taken) {
-        let message = format!("--fetch: {} already exists and is not empty", taken.display());
+    let is_nonempty_directory =
+        |path: &PathBuf| path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    let output_paths = outputs.keys().map(|name| destination.join(name.as_str()));
+    if let Some(occupied_path) = output_paths.into_iter().find(is_nonempty_directory) {
+        let message =
+            format!("--fetch: {} already exists and is not empty", occupied_path.display());
         return Err(Failure::usage(
             message,
             "move it away, or choose another directory: --fetch=DIR",
@@ -47,11 +52,11 @@ pub(super) fn check_fetch(prepared: &PreparedJob, to: &Path) -> Result<(), Failu
 pub(super) async fn fetch(
     session: &Session,
     job: &str,
-    to: &Path,
+    destination: &Path,
     per_node: bool,
 ) -> Result<u8, Failure> {
     let scope = FileScope::default();
-    Ok(exit_code(&download::outputs(session, job, &scope, to, per_node).await?))
+    Ok(exit_code(&download::outputs(session, job, &scope, destination, per_node).await?))
 }
 
 fn exit_code(summary: &Summary) -> u8 {

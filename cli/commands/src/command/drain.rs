@@ -11,26 +11,27 @@ use yard_common::spec::time::Time;
 use yard_present::{text, view};
 use yard_proto::v1;
 
-/// Between two looks at whether a node is empty.
+/// The time between two checks of whether a node is empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Drains nodes, and says what becomes of their jobs.
+/// Drains nodes, and prints what will happen to their running jobs.
 pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Failure> {
     let now = jiff::ZonedDateTime::now();
     for node in &args.nodes {
-        let in_ms = match args.at {
+        let delay_ms = match args.at {
             Some(Time::After(delay)) => delay.ms(),
             Some(time) => {
-                let at_ms = local_time::wall_ms(&local_time::resolve("--at", time, &now)?);
-                until(at_ms, &get(session, node).await?.now.unwrap_or_default())?
+                let start_wall_ms = local_time::wall_ms(&local_time::resolve("--at", time, &now)?);
+                until(start_wall_ms, &get(session, node).await?.now.unwrap_or_default())?
             }
-            None => args.after.map_or(0, |after| after.ms()),
+            None => args.after.map_or(0, |delay| delay.ms()),
         };
-        let deadline_ms = args.deadline.map(|deadline| deadline.ms()).or(args.evict.then_some(0));
+        let evict_after_ms =
+            args.deadline.map(|deadline| deadline.ms()).or(args.evict.then_some(0));
         let request = v1::DrainRequest {
             node: node.clone(),
-            in_ms,
-            deadline_ms,
+            in_ms: delay_ms,
+            deadline_ms: evict_after_ms,
             reason: args.reason.clone(),
             gpu: args.gpu.clone().unwrap_or_default(),
             ..v1::DrainRequest::default()
@@ -40,34 +41,39 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
             say(&format!("{node}: accepts no new jobs on {gpu}"));
             continue;
         }
-        let when = if in_ms == 0 { "now".into() } else { format!("in {}", text::duration(in_ms)) };
-        say(&format!("{node}: accepts no new jobs, starting {when}"));
-        if in_ms > 0 {
+        let start_text =
+            if delay_ms == 0 { "now".into() } else { format!("in {}", text::duration(delay_ms)) };
+        say(&format!("{node}: accepts no new jobs, starting {start_text}"));
+        if delay_ms > 0 {
             say(&format!(
                 "{node}: until then, accepts only jobs whose time limit expires before the \
                  drain"
             ));
         }
-        let jobs = get(session, node).await?.node.unwrap_or_default().job_ids;
-        if !jobs.is_empty() {
-            say(&format!("{node}: {}: {}", view::vm::jobs(&jobs), fate(in_ms, deadline_ms)));
+        let job_ids = get(session, node).await?.node.unwrap_or_default().job_ids;
+        if !job_ids.is_empty() {
+            say(&format!(
+                "{node}: {}: {}",
+                view::vm::jobs(&job_ids),
+                fate(delay_ms, evict_after_ms)
+            ));
         }
-        let served = file_servers::of_node(session, node).await;
-        if !served.is_empty() {
+        let served_volumes = file_servers::of_node(session, node).await;
+        if !served_volumes.is_empty() {
             say(&format!(
                 "note: the node keeps serving {} to jobs on other nodes",
-                served.join(", ")
+                served_volumes.join(", ")
             ));
         }
     }
     for node in args.nodes.iter().filter(|_| args.wait) {
         await_empty(session, node).await?;
     }
-    // Last, so that it includes the jobs that were awaited.
+    // Check last, so that the warning includes the files of the jobs that `--wait` waited for.
     for node in args.nodes.iter().filter(|_| args.gpu.is_none()) {
-        if let Some(files) = only_copies(session, node).await {
+        if let Some(file_list) = only_copies(session, node).await {
             say(&format!(
-                "warning: {files}. Before you remove the node, download them with `yard files \
+                "warning: {file_list}. Before you remove the node, download them with `yard files \
                  get` or `yard logs`"
             ));
         }
@@ -75,22 +81,23 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
     Ok(())
 }
 
-/// Ends drains.
+/// Undrains nodes, or only the GPU with the UUID `gpu`.
 pub(super) async fn undrain(
     session: &Session,
     nodes: &[String],
     gpu: Option<&str>,
 ) -> Result<(), Failure> {
     for node in nodes {
-        let what = gpu.map_or(String::new(), |gpu| format!(" on {gpu}"));
+        let gpu_suffix = gpu.map_or(String::new(), |gpu| format!(" on {gpu}"));
         let gpu = gpu.unwrap_or_default().into();
         let request = v1::UndrainRequest { node: node.clone(), gpu, ..Default::default() };
         session.client.undrain(request).await?;
-        let now = get(session, node).await?;
-        if now.node.unwrap_or_default().conditions.contains(&v1::NodeCondition::Notice.into()) {
-            say(&format!("{node}: undrained, but {}", view::lines_of(&now.leaving).trim()))
+        let response = get(session, node).await?;
+        let conditions = response.node.unwrap_or_default().conditions;
+        if conditions.contains(&v1::NodeCondition::Notice.into()) {
+            say(&format!("{node}: undrained, but {}", view::lines_of(&response.leaving).trim()))
         } else {
-            say(&format!("{node}: accepts jobs again{what}"))
+            say(&format!("{node}: accepts jobs again{gpu_suffix}"))
         }
     }
     Ok(())
@@ -100,35 +107,40 @@ async fn get(session: &Session, node: &str) -> Result<v1::GetNodeResponse, Failu
     Ok(session.client.node(v1::GetNodeRequest { node: node.into() }).await?)
 }
 
-/// How long it is until a time, by the clock of the cluster.
-fn until(at_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
-    at_ms.checked_sub(now.wall_ms).ok_or_else(|| {
-        let at = text::moment(at_ms);
-        let now = text::moment(now.wall_ms);
+/// Returns the milliseconds from the cluster's time `now` until `start_wall_ms`. Fails if the start
+/// is in the past.
+fn until(start_wall_ms: u64, now: &v1::Stamp) -> Result<u64, Failure> {
+    start_wall_ms.checked_sub(now.wall_ms).ok_or_else(|| {
+        let start_text = text::moment(start_wall_ms);
+        let now_text = text::moment(now.wall_ms);
         Failure::usage(
-            format!("--at: {at} is in the past; the time is now {now}"),
+            format!("--at: {start_text} is in the past; the time is now {now_text}"),
             "omit --at to drain now",
         )
     })
 }
 
-/// What becomes of jobs that run there.
-fn fate(in_ms: u64, deadline_ms: Option<u64>) -> String {
-    match deadline_ms.map(|deadline_ms| in_ms.saturating_add(deadline_ms)) {
+/// Describes what happens to the running jobs of a node whose drain starts in `delay_ms`, and
+/// evicts them `evict_after_ms` later.
+fn fate(delay_ms: u64, evict_after_ms: Option<u64>) -> String {
+    match evict_after_ms.map(|evict_after_ms| delay_ms.saturating_add(evict_after_ms)) {
         None => "left to finish; use --evict to stop and requeue".into(),
         Some(0) => "stopped and requeued".into(),
-        Some(ms) => {
-            format!("will be stopped and requeued in {} if still running", text::duration(ms))
+        Some(total_delay_ms) => {
+            format!(
+                "will be stopped and requeued in {} if still running",
+                text::duration(total_delay_ms)
+            )
         }
     }
 }
 
-/// Waits until a drain has begun, and nothing is left on its node.
+/// Waits until the drain has started, and no attempt holds resources on the node.
 async fn await_empty(session: &Session, name: &str) -> Result<(), Failure> {
     loop {
-        let answer = get(session, name).await?;
-        let node = answer.node.unwrap_or_default();
-        let now = answer.now.unwrap_or_default();
+        let response = get(session, name).await?;
+        let node = response.node.unwrap_or_default();
+        let now = response.now.unwrap_or_default();
         let Some(drain) = &node.drain else {
             return Err(Failure::new(
                 exit::REFUSED,

@@ -1,4 +1,4 @@
-//! What happens in the cluster, as it comes.
+//! `yard events`.
 
 use crate::args::EventsArgs;
 use crate::failure::Failure;
@@ -9,34 +9,36 @@ use yard_present::output::Format;
 use yard_present::view;
 use yard_proto::v1;
 
-/// Prints what happens in the cluster.
+/// Prints the cluster's events up to the current log index, or indefinitely with `--follow`.
 pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, Failure> {
-    let upto = if args.follow {
+    let last_index = if args.follow {
         u64::MAX
     } else {
         session.client.status(v1::StatusRequest { brief: true }).await?.applied_index
     };
+    // Index 0 requests only new events, and index 1 requests all of them.
     let from_index = args.from.unwrap_or(if args.follow { 0 } else { 1 });
-    let watch = |from_index| {
+    let watch_from = |from_index| {
         session.client.events(v1::EventsRequest { from_index, ..v1::EventsRequest::default() })
     };
-    let mut events = watch(from_index);
-    // Lists of events have no end, so the forms for whole documents are written line by line.
+    let mut events = watch_from(from_index);
+    // Events are printed as they arrive, so JSON lines replace the formats that need the whole
+    // list.
     let format = match session.format {
         Format::Json | Format::Yaml | Format::Csv => Format::Jsonl,
         other => other,
     };
     while let Some(item) = events.next().await? {
         match item {
-            WatchItem::Event(event) if event.index > upto => return Ok(0),
+            WatchItem::Event(event) if event.index > last_index => return Ok(0),
             WatchItem::Event(event) => {
                 put(&view::event::item(&event).render(format))?;
             }
-            WatchItem::Progress(index) if index >= upto => return Ok(0),
+            WatchItem::Progress(index) if index >= last_index => return Ok(0),
             WatchItem::Progress(_) => {}
-            // Nobody named an index: all that is still known was meant.
+            // Without `--from`, restart at the oldest event that is still retained.
             WatchItem::Compacted { first_index } if args.from.is_none() => {
-                events = watch(first_index);
+                events = watch_from(first_index);
             }
             WatchItem::Compacted { first_index } => {
                 let hint = format!("yard events --from {first_index}");

@@ -1,4 +1,4 @@
-//! Sessions in a running job: `exec`, `forward`, and `run --pty`.
+//! Interactive access to a running job: `exec`, `forward`, and `run --pty`.
 
 use super::exec_pipes;
 use crate::args::{ExecArgs, ForwardArgs, Global, SubmissionArgs};
@@ -16,155 +16,167 @@ use yard_proto::v1::{self, exec_output, forward_output};
 use yard_sdk::draft::PreparedJob;
 use yard_sdk::select::resolve_one;
 
-/// Connections that are forwarded at a time; further ones wait.
+/// The most connections that are forwarded concurrently per port. Further ones wait to be accepted.
 const CONNECTIONS_MAX: usize = 24;
-/// Bytes that go to a port at a time.
+/// The most bytes that one message forwards to the job's port.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// What a program gets that writes where nobody reads any more.
+/// The number of the signal that a process receives when it writes to a closed pipe.
 const SIGPIPE: u8 = 13;
-/// After these times, `forward` reports which ports the job has opened instead of the wanted one.
+/// After waiting this long for a port, `forward` prints a note with the ports that the job has
+/// opened instead.
 const PORT_NOTES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
-/// How long a job may take to end after its terminal was closed.
+/// How long `run --pty` waits for its job to finish after the terminal session is over.
 const END_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The job of `run --pty`: it waits until a program was run beside it, and ends as that did. The
-/// program holds the other end of a pipe, so that this one hears of its end however it comes. If
-/// nobody comes within 5 minutes, such as when the terminal was closed meanwhile, it ends.
+/// The command of a `run --pty` job: a placeholder that keeps the allocation while the user's
+/// program runs in an exec session. It reads the program's exit code from a FIFO, and exits with
+/// that code. If the session is killed, the FIFO closes, and it exits with 129 (SIGHUP). It also
+/// exits if no session attaches within 5 minutes, for example because the terminal was closed.
 const HOLDS: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; mkfifo -m 600 \"$f\" || exit 1; \
                      (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
                      read -r code < \"$f\" || code=129; exit \"$code\"";
-/// What runs beside it.
+/// The command of the exec session: it opens the placeholder's FIFO, runs the user's program, and
+/// writes the program's exit code to the FIFO.
 const ATTACHES: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
                         until [ -p \"$f\" ]; do sleep 0.02; done; : > \"$f.on\"; \
                         exec 9> \"$f\"; \"$@\" 9>&-; code=$?; echo \"$code\" >&9; \
                         exit \"$code\"";
 
-/// Runs a program beside a rank.
+/// Runs `yard exec`: a program in the environment of a running rank.
 pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Result<u8, Failure> {
-    args.behind.into_iter().for_each(exec_pipes::follow);
-    let place = place(session, &args.job, args.rank, args.attempt).await?;
-    beside(&session.client, place, for_shell(&args.words), args.is_on_terminal()).await
+    if let Some(parent_pid) = args.behind {
+        exec_pipes::follow(parent_pid);
+    }
+    let target = place(session, &args.job, args.rank, args.attempt).await?;
+    beside(&session.client, target, for_shell(&args.words), args.is_on_terminal()).await
 }
 
-/// One word alone with space in it is a line for the shell, as `run` takes it.
-fn for_shell(words: &[String]) -> Vec<String> {
-    match words {
+/// Returns the command to execute. As in `yard run`, a single argument that contains whitespace is
+/// run by Bash.
+fn for_shell(command: &[String]) -> Vec<String> {
+    match command {
         [line] if line.contains(char::is_whitespace) => {
             ["/bin/bash", "-c", line].map(String::from).into()
         }
-        words => words.to_vec(),
+        command => command.to_vec(),
     }
 }
 
-/// The rank that a command line names.
+/// Resolves a job selector to the address of one rank. Without `attempt`, the address refers to the
+/// running attempt.
 pub(super) async fn place(
     session: &Session,
     job: &str,
     rank: u32,
     attempt: Option<u32>,
 ) -> Result<v1::RankPlace, Failure> {
-    let chosen = resolve_one(session, job).await?;
-    let task = chosen.only_task()?;
+    let selected = resolve_one(session, job).await?;
+    let task = selected.only_task()?;
     let task_index = task.unwrap_or(0);
     let attempt = attempt.unwrap_or(0);
-    Ok(v1::RankPlace { job_id: chosen.job, task_index, attempt, rank, task })
+    Ok(v1::RankPlace { job_id: selected.job, task_index, attempt, rank, task })
 }
 
-/// Runs a program beside a rank until it ends; its code.
+/// Runs a program in an exec session of the `target` rank, and returns its exit code.
 pub(super) async fn beside(
     client: &Client,
-    place: v1::RankPlace,
-    words: Vec<String>,
-    on_terminal: bool,
+    target: v1::RankPlace,
+    command: Vec<String>,
+    uses_pty: bool,
 ) -> Result<u8, Failure> {
     let start = v1::ExecStart {
-        place: Some(place),
-        words,
-        terminal: on_terminal.then(terminal::size),
-        term: std::env::var("TERM").ok().filter(|_| on_terminal).unwrap_or_default(),
+        place: Some(target),
+        words: command,
+        terminal: uses_pty.then(terminal::size),
+        term: std::env::var("TERM").ok().filter(|_| uses_pty).unwrap_or_default(),
     };
     let mut exec = client.exec(start).await?;
     let mut writer = OutputWriter::open()?;
-    let mut typing = None;
-    let ended = receive_output(&mut exec, &mut writer, &mut typing, on_terminal).await;
-    // All that it wrote is there before anything is said of its end, and before the terminal is as
-    // it was.
+    let mut stdin_forwarder = None;
+    let result = receive_output(&mut exec, &mut writer, &mut stdin_forwarder, uses_pty).await;
+    // Flush the program's output before the terminal mode is restored, and before the caller prints
+    // any error.
     writer.flush().await?;
-    drop(typing);
-    ended
+    drop(stdin_forwarder);
+    result
 }
 
-/// Writes what comes of a program, until it has ended; its code.
+/// Copies the remote program's stdout and stderr to `writer` until it exits, and returns its exit
+/// code. Sets `stdin_forwarder` once the program has started.
 async fn receive_output(
     exec: &mut Exec,
     writer: &mut OutputWriter,
-    typing: &mut Option<Typing>,
-    on_terminal: bool,
+    stdin_forwarder: &mut Option<Typing>,
+    uses_pty: bool,
 ) -> Result<u8, Failure> {
-    let mut signals = on_terminal.then(Signals::new).transpose()?;
+    let mut signals = uses_pty.then(Signals::new).transpose()?;
     loop {
-        let next = async {
-            // Whoever reads it may take as long as it likes.
+        let next_output = async {
+            // Backpressure: wait for a slow reader of the local output, without a timeout.
             writer.ready().await;
             exec.next().await
         };
-        let signal = async {
+        let next_signal = async {
             match &mut signals {
                 Some(signals) => signals.next().await,
                 None => std::future::pending().await,
             }
         };
-        let next = tokio::select! {
-            next = next => next,
-            signal = signal => {
-                obey(signal, exec, typing.as_mut()).await?;
+        let received = tokio::select! {
+            received = next_output => received,
+            signal = next_signal => {
+                obey(signal, exec, stdin_forwarder.as_mut()).await?;
                 continue;
             }
         };
         writer.check()?;
-        let what = match next {
-            Ok(Some(what)) => what,
+        let output = match received {
+            Ok(Some(output)) => output,
             Ok(None) => {
                 let message = "the connection closed before the program exited";
                 return Err(Failure::new(exit::NO_STATUS, message, ""));
             }
-            // It ran, and nobody will know how it ends.
-            Err(error) if typing.is_some() => {
+            // The program has started, so its exit status is now unknown.
+            Err(error) if stdin_forwarder.is_some() => {
                 return Err(Failure { exit: exit::NO_STATUS, ..error.into() });
             }
             Err(error) => return Err(error.into()),
         };
-        match what {
+        match output {
             exec_output::What::Started(_) => {
-                // Not before: what is typed ahead of a refusal is for the shell here.
-                *typing = Some(Typing::new(exec, on_terminal));
+                // Read stdin only now: if the session is rejected, typed-ahead input must remain
+                // for the local shell.
+                *stdin_forwarder = Some(Typing::new(exec, uses_pty));
             }
             exec_output::What::Stdout(bytes) => writer.push(Pipe::Out, bytes),
             exec_output::What::Stderr(bytes) => writer.push(Pipe::Err, bytes),
             exec_output::What::Ended(ended) => {
                 return Ok(u8::try_from(ended.code).unwrap_or(u8::MAX));
             }
-            // The session keeps them to itself.
+            // `Exec` handles flow-control grants internally.
             exec_output::What::Grant(_) => {}
         }
-        // As if it wrote to the pipe itself.
+        // Exit as if the program itself had written to the closed pipe.
         if writer.is_closed(Pipe::Out) {
             return Ok(128 + SIGPIPE);
         }
     }
 }
 
-/// Does what the system asks of whoever holds a terminal.
+/// Handles a signal that this process receives while it relays a terminal. After a resize or a
+/// resume, sends the terminal's size to the remote program.
 async fn obey(
     signal: TerminalSignal,
     exec: &Exec,
-    typing: Option<&mut Typing>,
+    stdin_forwarder: Option<&mut Typing>,
 ) -> Result<(), Failure> {
     match signal {
         TerminalSignal::Resize => {}
-        TerminalSignal::GoOn => typing.iter().for_each(|typing| typing.raw.take_again()),
+        TerminalSignal::GoOn => {
+            stdin_forwarder.iter().for_each(|forwarder| forwarder.raw.take_again())
+        }
         TerminalSignal::Stop => {
-            typing.iter().for_each(|typing| typing.raw.give_back());
+            stdin_forwarder.iter().for_each(|forwarder| forwarder.raw.give_back());
             terminal::stop();
             return Ok(());
         }
@@ -175,148 +187,159 @@ async fn obey(
             return Err(Failure::new(128 + signal, message, ""));
         }
     }
-    // A session that is over needs no size.
+    // Sending fails only if the session is over, and then the size does not matter.
     let _ = exec.inputs().resize(terminal::size()).await;
     Ok(())
 }
 
-/// What is typed here goes there. Dropped, the terminal is as it was.
+/// Forwards local stdin to the remote program. Dropping it stops the forwarding, and restores the
+/// terminal mode.
 struct Typing {
     _tasks: JoinSet<()>,
     raw: Raw,
 }
 
 impl Typing {
-    fn new(exec: &Exec, on_terminal: bool) -> Typing {
-        let mut tasks = JoinSet::new();
-        let raw = if on_terminal { Raw::take() } else { Raw::none() };
-        tasks.spawn(type_on(exec.inputs(), on_terminal));
-        Typing { _tasks: tasks, raw }
+    fn new(exec: &Exec, uses_pty: bool) -> Typing {
+        let mut tokio_tasks = JoinSet::new();
+        let raw_mode = if uses_pty { Raw::take() } else { Raw::none() };
+        tokio_tasks.spawn(type_on(exec.inputs(), uses_pty));
+        Typing { _tasks: tokio_tasks, raw: raw_mode }
     }
 }
 
 async fn type_on(inputs: Inputs<v1::ExecInput>, is_raw: bool) {
-    let mut typed = terminal::typed(is_raw);
-    while let Some(bytes) = typed.recv().await {
+    let mut stdin_chunks = terminal::typed(is_raw);
+    while let Some(bytes) = stdin_chunks.recv().await {
         if inputs.write(bytes.into()).await.is_err() {
             return;
         }
     }
-    // Whoever has ended needs no more.
+    // Sending EOF fails only if the session is over, and then it is not needed.
     let _ = inputs.end().await;
 }
 
-/// A job whose one rank has the terminal of this process.
-pub(crate) async fn run_on_terminal(
-    global: &Global,
-    source: &SubmissionArgs,
-) -> Result<u8, Failure> {
+/// Runs `yard run --pty`: submits a placeholder job, and runs the user's program in it on this
+/// terminal.
+pub(crate) async fn run_on_terminal(global: &Global, args: &SubmissionArgs) -> Result<u8, Failure> {
     if !terminal::is_there() {
         let hint = "omit --pty: `yard run` streams the logs without it";
         return Err(Failure::usage("--pty needs a terminal", hint));
     }
-    let (prepared, program) = prepare_holder(global, source).await?;
+    let (prepared, program) = prepare_holder(global, args).await?;
     let session = Session::open(global).await?;
-    let answer = yard_sdk::submit::send(&session, &prepared, source.strict).await?;
-    let job = answer.job_id;
-    say(&format!("job {job} ({}) is submitted", prepared.spec.name()));
+    let response = yard_sdk::submit::send(&session, &prepared, args.strict).await?;
+    let job_id = response.job_id;
+    say(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
     let mut interrupts = super::run::interrupts()?;
-    let runs = tokio::select! {
-        runs = until_it_runs(&session, job) => runs,
+    let has_started = tokio::select! {
+        has_started = until_it_runs(&session, job_id) => has_started,
         _ = interrupts.recv() => Ok(false),
     };
-    if !matches!(runs, Ok(true)) {
-        let request = v1::CancelRequest { job_id: job, ..v1::CancelRequest::default() };
-        // One that has ended needs none.
+    if !matches!(has_started, Ok(true)) {
+        let request = v1::CancelRequest { job_id, ..v1::CancelRequest::default() };
+        // The job may have finished already, so ignore a failure to cancel it.
         let _ = session.client.cancel(request).await;
-        runs?;
-        return super::wait::until_ended(&session, &[job], false, Some(END_PATIENCE)).await;
+        has_started?;
+        return wait_for_job_end(&session, job_id).await;
     }
     drop(interrupts);
-    let attaches = ["/bin/sh", "-c", ATTACHES, "yard"].map(String::from);
-    let words = attaches.into_iter().chain(program).collect();
-    let place = v1::RankPlace { job_id: job, ..v1::RankPlace::default() };
-    let ended = beside(&session.client, place, words, true).await;
-    if ended.is_err() {
+    let attach_command = ["/bin/sh", "-c", ATTACHES, "yard"].map(String::from);
+    let command = attach_command.into_iter().chain(program).collect();
+    let target = v1::RankPlace { job_id, ..v1::RankPlace::default() };
+    let uses_pty = true;
+    let exec_result = beside(&session.client, target, command, uses_pty).await;
+    if exec_result.is_err() {
         let reason = "the job's terminal could not be opened, or was disconnected".to_string();
-        let request = v1::CancelRequest { job_id: job, reason, ..v1::CancelRequest::default() };
+        let request = v1::CancelRequest { job_id, reason, ..v1::CancelRequest::default() };
         let _ = session.client.cancel(request).await;
     }
     session.remember_members();
-    let code = ended?;
-    let of_job = super::wait::until_ended(&session, &[job], false, Some(END_PATIENCE)).await?;
-    super::output_report::warn(&session, job).await?;
-    Ok(if of_job == exit::TIMED_OUT { code } else { of_job })
+    let program_exit_code = exec_result?;
+    let job_exit_code = wait_for_job_end(&session, job_id).await?;
+    super::output_report::warn(&session, job_id).await?;
+    Ok(if job_exit_code == exit::TIMED_OUT { program_exit_code } else { job_exit_code })
 }
 
-/// The job that holds the resources of `run --pty`, and the program that gets the terminal.
+/// Waits for the job of `run --pty` to finish, and returns its exit code, or `exit::TIMED_OUT`.
+async fn wait_for_job_end(session: &Session, job_id: u64) -> Result<u8, Failure> {
+    let returns_after_any_job = false;
+    super::wait::until_ended(session, &[job_id], returns_after_any_job, Some(END_PATIENCE)).await
+}
+
+/// Returns the placeholder job of `run --pty`, and the user's command to run on the terminal.
 async fn prepare_holder(
     global: &Global,
-    source: &SubmissionArgs,
+    args: &SubmissionArgs,
 ) -> Result<(PreparedJob, Vec<String>), Failure> {
-    let holder = ["/bin/sh", "-c", HOLDS];
-    let mut held = source.clone();
-    let is_launcher = |set: &String| set.starts_with("launch=");
-    if held.fields.launch.is_some() || held.set.iter().any(is_launcher) {
+    let placeholder_command = ["/bin/sh", "-c", HOLDS];
+    let mut placeholder_args = args.clone();
+    let sets_launcher = |assignment: &String| assignment.starts_with("launch=");
+    if placeholder_args.fields.launch.is_some() || placeholder_args.set.iter().any(sets_launcher) {
         let hint = "omit --launch, and start the other ranks from the terminal, using YARD_HOSTS";
         return Err(Failure::usage(
             "cannot use a launcher with --pty, which runs one process on the first node",
             hint,
         ));
     }
-    let (None, [program, ..]) = (&source.file, &source.words[..]) else {
-        let mut read = super::submit::read(source)?;
-        read.hold_terminal(&holder);
-        let prepared = super::submit::check(global, read).await?;
+    let (None, [program, ..]) = (&args.file, &args.words[..]) else {
+        // The command comes from a job file, so the SDK replaces it after it has read the file.
+        let mut unchecked_job = super::submit::read(args)?;
+        unchecked_job.hold_terminal(&placeholder_command);
+        let prepared = super::submit::check(global, unchecked_job).await?;
         let program = prepared.on_terminal.clone();
         return Ok((prepared, program));
     };
-    // Nobody would tell the other ranks of a gang that the terminal is closed.
-    held.fields.launch = Some("custom".into());
-    held.words = holder.map(String::from).into();
-    if held.fields.name.is_none() && !held.set.iter().any(|set| set.starts_with("name=")) {
-        held.fields.name = name_of(program);
+    // The `custom` launcher starts only one process. Other ranks would not exit when the terminal
+    // closes.
+    placeholder_args.fields.launch = Some("custom".into());
+    placeholder_args.words = placeholder_command.map(String::from).into();
+    if placeholder_args.fields.name.is_none()
+        && !placeholder_args.set.iter().any(|assignment| assignment.starts_with("name="))
+    {
+        placeholder_args.fields.name = name_of(program);
     }
-    Ok((super::submit::prepare(global, &held).await?, for_shell(&source.words)))
+    Ok((super::submit::prepare(global, &placeholder_args).await?, for_shell(&args.words)))
 }
 
-/// A name of a job after its program.
+/// Derives a job name from a program's path, or returns `None` if the result is not a valid name.
 fn name_of(program: &str) -> Option<String> {
     let name = program.rsplit('/').next().unwrap_or(program).to_lowercase();
     Some(name).filter(|name| yard_common::name::is_name(name))
 }
 
-/// Waits until a job runs, and tells its phases; false: it has ended.
+/// Waits until a job is running, and prints each change of its phase. Returns false if the job has
+/// finished instead.
 pub(super) async fn until_it_runs(session: &Session, job_id: u64) -> Result<bool, Failure> {
     let mut last_phase = String::new();
     loop {
-        let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-        let job = answer.job.unwrap_or_default();
-        let runs = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
+        let response = session.client.job(v1::GetJobRequest { job_id }).await?;
+        let job = response.job.unwrap_or_default();
+        let is_running = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
         let phase = yard_present::view::job::summary(&job);
-        // Of one that was not waited for there is nothing to tell.
-        if phase != last_phase && !(last_phase.is_empty() && runs) {
+        // Print nothing if the job was already running at the first check.
+        if phase != last_phase && !(last_phase.is_empty() && is_running) {
             say(&format!("job {job_id} is {phase}"));
         }
         last_phase = phase;
         if yard_present::view::state::has_ended(&job) {
             return Ok(false);
         }
-        if runs {
+        if is_running {
             return Ok(true);
         }
-        let mut watch = yard_sdk::follow::watch(session, job_id, answer.applied_index);
-        // Until anything happens to it; then it is looked at again.
+        let mut watch = yard_sdk::follow::watch(session, job_id, response.applied_index);
+        // Wait for the job's next event, then fetch the job again.
         while let Some(WatchItem::Progress(_)) = watch.next().await? {}
     }
 }
 
-/// Ports of a job, on ports of this machine.
+/// Runs `yard forward`: forwards local ports to ports of a job, until it is interrupted.
 pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8, Failure> {
-    let place = place(session, &args.job, args.rank, args.attempt).await?;
-    // One that has ended is refused with the reason.
-    until_it_runs(session, place.job_id).await?;
-    let mut bound = Vec::new();
+    let target = place(session, &args.job, args.rank, args.attempt).await?;
+    // Ignore the result: for a finished job, the forward request fails with the reason.
+    until_it_runs(session, target.job_id).await?;
+    let mut listeners = Vec::new();
     for port in &args.ports {
         let listener = TcpListener::bind(("127.0.0.1", port.here)).await.map_err(|error| {
             let message = format!("cannot listen on local port {}: {error}", port.here);
@@ -327,16 +350,16 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
             Failure::usage(message, hint)
         })?;
         let port = port.there.into();
-        let start = v1::ForwardStart { place: Some(place), port, ..v1::ForwardStart::default() };
-        bound.push((listener, start));
+        let start = v1::ForwardStart { place: Some(target), port, ..v1::ForwardStart::default() };
+        listeners.push((listener, start));
     }
-    // One port may be there long before another one.
-    let mut listeners = JoinSet::new();
-    let limit = Duration::from_millis(args.timeout.ms());
-    for (listener, start) in bound {
+    // Wait for each port in its own Tokio task, because the job may open one long before another.
+    let mut forwarders = JoinSet::new();
+    let timeout = Duration::from_millis(args.timeout.ms());
+    for (listener, start) in listeners {
         let client = session.client.clone();
-        listeners.spawn(async move {
-            match announce(&client, start, &listener, limit).await {
+        forwarders.spawn(async move {
+            match announce(&client, start, &listener, timeout).await {
                 Ok(()) => listen(client, start, listener).await,
                 Err(failure) => failure,
             }
@@ -344,7 +367,7 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
     }
     let mut interrupts = super::run::interrupts()?;
     tokio::select! {
-        ended = listeners.join_next() => match ended {
+        joined = forwarders.join_next() => match joined {
             Some(Ok(failure)) => Err(failure),
             Some(Err(_)) | None => Ok(0),
         },
@@ -352,17 +375,17 @@ pub(crate) async fn forward(session: &Session, args: &ForwardArgs) -> Result<u8,
     }
 }
 
-/// Says where a port can be reached, as soon as it can be.
+/// Waits until the job has opened the port, then prints the local URL.
 async fn announce(
     client: &Client,
     start: v1::ForwardStart,
     listener: &TcpListener,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
-    let node = wait_for_port(client, start, limit).await?;
-    let here = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
-    let job = start.place.unwrap_or_default().job_id;
-    say(&format!("http://{here} is port {} of job {job} on {node}", start.port));
+    let node = wait_for_port(client, start, timeout).await?;
+    let local_address = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
+    let job_id = start.place.unwrap_or_default().job_id;
+    say(&format!("http://{local_address} is port {} of job {job_id} on {node}", start.port));
     Ok(())
 }
 
@@ -370,40 +393,43 @@ async fn announce(
 pub(super) async fn wait_for_port(
     client: &Client,
     start: v1::ForwardStart,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<String, Failure> {
-    let mut waited = Duration::ZERO;
-    let mut noted = String::new();
-    for until in PORT_NOTES.into_iter().filter(|until| *until < limit) {
-        match probe(client, start, until - waited).await {
+    let mut elapsed = Duration::ZERO;
+    let mut last_reason = String::new();
+    for note_delay in PORT_NOTES.into_iter().filter(|note_delay| *note_delay < timeout) {
+        match probe(client, start, note_delay - elapsed).await {
             Err(failure) if failure.exit == exit::NOT_FOUND => {
-                if failure.message != noted {
+                if failure.message != last_reason {
                     let port = start.port;
-                    let why = &failure.message;
-                    say(&format!("note: waiting until the job opens port {port} ({why})"));
+                    let reason = &failure.message;
+                    say(&format!("note: waiting until the job opens port {port} ({reason})"));
                 }
-                (waited, noted) = (until, failure.message);
+                elapsed = note_delay;
+                last_reason = failure.message;
             }
             result => return result,
         }
     }
-    probe(client, start, limit - waited).await
+    probe(client, start, timeout - elapsed).await
 }
 
+/// Waits up to `timeout` for a process of the job to listen on the port, without connecting to it.
+/// Returns the name of the node.
 async fn probe(
     client: &Client,
     start: v1::ForwardStart,
-    wait: Duration,
+    timeout: Duration,
 ) -> Result<String, Failure> {
-    let start = v1::ForwardStart { probe: true, wait_ms: wait.as_millis() as u64, ..start };
-    let answer = client.forward(start).await?.next().await?;
-    match answer {
+    let start = v1::ForwardStart { probe: true, wait_ms: timeout.as_millis() as u64, ..start };
+    let response = client.forward(start).await?.next().await?;
+    match response {
         Some(forward_output::What::Opened(opened)) => Ok(opened.node),
         Some(_) | None => Err(ClientError::Incomplete("node").into()),
     }
 }
 
-/// Takes connections until one is refused for good.
+/// Accepts local connections and forwards each to the job. Returns the first permanent failure.
 pub(super) async fn listen(
     client: Client,
     start: v1::ForwardStart,
@@ -411,17 +437,17 @@ pub(super) async fn listen(
 ) -> Failure {
     let mut connections: JoinSet<Result<(), Failure>> = JoinSet::new();
     loop {
-        let full = connections.len() >= CONNECTIONS_MAX;
+        let is_at_limit = connections.len() >= CONNECTIONS_MAX;
         tokio::select! {
-            Some(ended) = connections.join_next() => {
-                if let Ok(Err(failure)) = ended {
+            Some(joined) = connections.join_next() => {
+                if let Ok(Err(failure)) = joined {
                     if !passes(failure.exit) {
                         return failure;
                     }
                     say(&format!("note: a forwarded connection failed: {}", failure.message));
                 }
             }
-            accepted = listener.accept(), if !full => {
+            accepted = listener.accept(), if !is_at_limit => {
                 if let Ok((stream, _)) = accepted {
                     connections.spawn(carry(client.clone(), start, stream));
                 }
@@ -430,44 +456,42 @@ pub(super) async fn listen(
     }
 }
 
-/// Whether a connection that failed like that says nothing about the next one: a server may start
-/// again, and coordinators elect a leader.
-fn passes(code: u8) -> bool {
-    matches!(code, exit::REFUSED | exit::NOT_FOUND | exit::UNREACHABLE)
+/// Returns whether a later connection may succeed after a failure with this exit code: the job's
+/// server may restart, and the coordinators may elect a new leader.
+fn passes(exit_code: u8) -> bool {
+    matches!(exit_code, exit::REFUSED | exit::NOT_FOUND | exit::UNREACHABLE)
 }
 
-/// One connection, until the job closes it or this end is gone.
+/// Relays one connection in both directions, until the job closes it or the local socket fails.
 async fn carry(client: Client, start: v1::ForwardStart, stream: TcpStream) -> Result<(), Failure> {
     let _ = stream.set_nodelay(true);
-    let mut there = client.forward(start).await?;
-    let inputs = there.inputs();
-    let (mut from, mut to) = stream.into_split();
+    let mut tunnel = client.forward(start).await?;
+    let inputs = tunnel.inputs();
+    let (mut local_reader, mut local_writer) = stream.into_split();
     let send = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            let is_over = match from.read(&mut buffer).await {
-                Ok(count) if count > 0 => {
-                    inputs.write(buffer[..count].to_vec().into()).await.is_err()
-                }
+            let is_sending_done = match local_reader.read(&mut buffer).await {
+                Ok(len) if len > 0 => inputs.write(buffer[..len].to_vec().into()).await.is_err(),
                 Ok(_) => {
-                    // A session that is over needs no more.
+                    // Sending EOF fails only if the tunnel is closed, and then it is not needed.
                     let _ = inputs.end().await;
                     true
                 }
                 Err(_) => return,
             };
-            if is_over {
-                // The other half may still say something.
+            if is_sending_done {
+                // The job may still send data, so let `receive` decide when the relay ends.
                 return std::future::pending().await;
             }
         }
     };
     let receive = async move {
-        while let Some(what) = there.next().await? {
-            match what {
+        while let Some(output) = tunnel.next().await? {
+            match output {
                 forward_output::What::Opened(_) | forward_output::What::Grant(_) => {}
                 forward_output::What::Data(data) => {
-                    if to.write_all(&data).await.is_err() {
+                    if local_writer.write_all(&data).await.is_err() {
                         return Ok(());
                     }
                 }

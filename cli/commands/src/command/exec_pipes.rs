@@ -1,10 +1,10 @@
-//! `exec` on pipes, by two processes: one has the files and the signals of the user, the other one
-//! the connection.
+//! Runs `exec` without a pseudo-terminal as two processes. The parent has the user's standard
+//! streams and receives the terminal's signals. The child holds the connection to the cluster.
 //!
-//! Ctrl-Z stops the first for as long as its user likes: `yard exec 8 -- cat big | less` is put
-//! aside over lunch. A connection does not last that long unless somebody answers its pings. The
-//! second process is out of reach of the terminal, waits while nobody takes what it writes, and
-//! ends with the first.
+//! Ctrl-Z can suspend the parent indefinitely, as in `yard exec 8 -- cat big | less`. A suspended
+//! process would not answer keepalive pings, and would lose its connection. The child is in its own
+//! process group, so the terminal does not suspend it. It pauses while its output is not read, and
+//! it exits with the parent.
 
 use crate::args::ExecArgs;
 use crate::failure::Failure;
@@ -17,37 +17,42 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 
-/// Whether somebody could stop this process, and its program is on pipes.
+/// Returns whether this process should start a child for the connection: it is not that child
+/// itself, it uses pipes, and it has a controlling terminal that could suspend it.
 pub(crate) fn is_due(args: &ExecArgs) -> bool {
-    let is_alone = args.behind.is_none() && !args.is_on_terminal();
-    // Only Linux can end the second process with the first.
-    cfg!(target_os = "linux") && is_alone && File::open("/dev/tty").is_ok()
+    let is_parent_on_pipes = args.behind.is_none() && !args.is_on_terminal();
+    // Only Linux has the parent-death signal that terminates the child with its parent.
+    cfg!(target_os = "linux") && is_parent_on_pipes && File::open("/dev/tty").is_ok()
 }
 
-/// Runs this command line once more behind this process, and gives it what it needs; its code.
+/// Runs the same command line in a child process, relays its standard streams, and returns its exit
+/// code.
 pub(crate) fn lead() -> Result<u8, Failure> {
-    let mut words: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
-    words.insert(end, format!("--behind={}", std::process::id()).into());
-    let local = |error: io::Error| Failure::local(&error, "");
-    let mut command = Command::new(std::env::current_exe().map_err(local)?);
-    command.args(words).process_group(0);
+    let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let separator_index =
+        arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
+    arguments.insert(separator_index, format!("--behind={}", std::process::id()).into());
+    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let mut command = Command::new(std::env::current_exe().map_err(to_failure)?);
+    command.args(arguments).process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut behind = command.spawn().map_err(local)?;
-    if let Some(mut to) = behind.stdin.take() {
-        // It ends with this process: nothing else could give a read from a terminal up.
+    let mut child = command.spawn().map_err(to_failure)?;
+    if let Some(mut child_stdin) = child.stdin.take() {
+        // This thread is never joined, because a blocking read from a terminal cannot be cancelled.
         std::thread::spawn(move || {
-            terminal::read_typed(false, |bytes| to.write_all(&bytes).is_ok())
+            let is_raw = false;
+            terminal::read_typed(is_raw, |bytes| child_stdin.write_all(&bytes).is_ok())
         });
     }
-    let own = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from).map_err(local);
-    let out = own(io::stdout().as_fd())?;
-    let err = own(io::stderr().as_fd())?;
-    let out = behind.stdout.take().map(|from| carry(from, out));
-    let err = behind.stderr.take().map(|from| carry(from, err));
-    let status = behind.wait().map_err(local)?;
-    for carried in [out, err].into_iter().flatten() {
-        match carried.join() {
+    let duplicate_fd =
+        |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from).map_err(to_failure);
+    let stdout = duplicate_fd(io::stdout().as_fd())?;
+    let stderr = duplicate_fd(io::stderr().as_fd())?;
+    let stdout_copier = child.stdout.take().map(|pipe| carry(pipe, stdout));
+    let stderr_copier = child.stderr.take().map(|pipe| carry(pipe, stderr));
+    let status = child.wait().map_err(to_failure)?;
+    for copier in [stdout_copier, stderr_copier].into_iter().flatten() {
+        match copier.join() {
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
                 return Err(Failure::local(&error, "is the disk full?"));
             }
@@ -58,21 +63,22 @@ pub(crate) fn lead() -> Result<u8, Failure> {
     Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX))
 }
 
-/// Carries what the other process says, until it ends or nobody reads it.
+/// Starts a thread that copies one of the child's streams, until it ends or `destination` is
+/// closed.
 fn carry(
-    mut from: impl Read + Send + 'static,
-    mut to: File,
+    mut source: impl Read + Send + 'static,
+    mut destination: File,
 ) -> std::thread::JoinHandle<io::Result<u64>> {
-    std::thread::spawn(move || io::copy(&mut from, &mut to))
+    std::thread::spawn(move || io::copy(&mut source, &mut destination))
 }
 
-/// Lets this process end with the one before it.
-pub(crate) fn follow(leader: u32) {
+/// Makes this child process terminate when its parent exits.
+pub(crate) fn follow(parent_pid: u32) {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
-    let leader = i32::try_from(leader).ok().and_then(Pid::from_raw);
-    if getppid() != leader {
-        // It was quicker.
+    let parent_pid = i32::try_from(parent_pid).ok().and_then(Pid::from_raw);
+    if getppid() != parent_pid {
+        // The parent exited before the death signal was set.
         std::process::exit(0);
     }
 }

@@ -1,4 +1,5 @@
-//! `experiment`: the jobs that share the job field of that name.
+//! `yard experiment`. An experiment is the set of a workspace's jobs that have the same value in
+//! the job field `experiment`.
 
 use super::history::{self, Page};
 use super::{metrics, remove};
@@ -11,33 +12,42 @@ use yard_present::view::history::Run;
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// The most experiments that `experiment ls` lists.
 const EXPERIMENTS_MAX: usize = 200_000;
+/// The most runs (tasks of all its jobs) that `experiment show` accepts.
 const RUNS_MAX: u64 = 200_000;
+/// The most jobs that `experiment rm` passes to one call of `yard rm`.
 const REMOVALS_PER_CALL: usize = 1_000;
 
+/// Runs a subcommand of `yard experiment`.
 pub(crate) async fn experiment(
     session: &Session,
     command: &ExperimentCommand,
 ) -> Result<u8, Failure> {
     match command {
         ExperimentCommand::Ls { workspace } => {
-            let page = async |page| {
+            let fetch_page = async |page| {
                 let request = v1::ExperimentsRequest {
                     page: Some(page),
                     workspace: workspace.clone().unwrap_or_default(),
                 };
-                let answer = session.client.experiment_summaries(request).await?;
-                Ok(Page { rows: answer.experiments, info: answer.page, warnings: answer.warnings })
+                let response = session.client.experiment_summaries(request).await?;
+                Ok(Page {
+                    rows: response.experiments,
+                    info: response.page,
+                    warnings: response.warnings,
+                })
             };
-            let all = history::collect(EXPERIMENTS_MAX, page).await?.rows;
-            session.list(&view::history::experiments(&all)).map(|()| 0)
+            let experiments = history::collect(EXPERIMENTS_MAX, fetch_page).await?.rows;
+            session.list(&view::history::experiments(&experiments)).map(|()| 0)
         }
         ExperimentCommand::Show { experiment, sort } => show(session, experiment, sort).await,
         ExperimentCommand::Rm { experiment, yes } => rm(session, experiment, *yes).await,
     }
 }
 
-/// The current and past jobs of the experiments with this name.
+/// Returns the current and archived jobs of the experiment `name`. An empty `workspace` searches
+/// all workspaces.
 pub(super) async fn jobs_named(
     session: &Session,
     name: &str,
@@ -52,6 +62,8 @@ pub(super) async fn jobs_named(
     Ok(history::jobs(session, request, None).await?.rows)
 }
 
+/// Returns the jobs of exactly one experiment. Fails if the name matches none, or is used in
+/// several workspaces.
 async fn jobs_of(
     session: &Session,
     ExperimentArgs { name, workspace }: &ExperimentArgs,
@@ -66,9 +78,9 @@ async fn jobs_of(
         )),
         1 => Ok(jobs),
         _ => {
-            let list = Vec::from_iter(workspaces).join(", ");
+            let workspace_names = Vec::from_iter(workspaces).join(", ");
             Err(Failure::usage(
-                format!("several workspaces have an experiment {name}: {list}"),
+                format!("several workspaces have an experiment {name}: {workspace_names}"),
                 "add --workspace",
             ))
         }
@@ -85,21 +97,20 @@ async fn show(
         let message = format!("experiment {} has more than {RUNS_MAX} runs", experiment.name);
         return Err(Failure::usage(message, "show one job at a time: yard results JOB"));
     }
-    let tasks = yard_sdk::metrics::latest_or_warn(
-        session,
-        &jobs.iter().map(|job| job.id).collect::<Vec<_>>(),
-    )
-    .await;
-    let by_task: BTreeMap<_, _> = tasks.iter().map(|it| ((it.job_id, it.task), it)).collect();
+    let job_ids: Vec<_> = jobs.iter().map(|job| job.id).collect();
+    let latest_metrics = yard_sdk::metrics::latest_or_warn(session, &job_ids).await;
+    let metrics_by_task: BTreeMap<_, _> =
+        latest_metrics.iter().map(|entry| ((entry.job_id, entry.task), entry)).collect();
     let mut runs = Vec::new();
     for job in &jobs {
         runs.extend(yard_sdk::inspect::runs_of(session, job, usize::MAX).await?);
     }
-    let key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task, _)| task));
-    let tasks: Vec<_> = runs.iter().map(|run| by_task.get(&key(run)).copied()).collect();
+    let task_key = |run: &Run<'_>| (run.job.id, run.task.map_or(0, |(task, _)| task));
+    let row_metrics: Vec<_> =
+        runs.iter().map(|run| metrics_by_task.get(&task_key(run)).copied()).collect();
     let listing = view::history::runs(&runs);
-    let at = listing.columns.len();
-    metrics::print_table(session, listing, at, &tasks, sort, None).map(|()| 0)
+    let insert_index = listing.columns.len();
+    metrics::print_table(session, listing, insert_index, &row_metrics, sort, None).map(|()| 0)
 }
 
 async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result<u8, Failure> {
@@ -113,15 +124,15 @@ async fn rm(session: &Session, experiment: &ExperimentArgs, yes: bool) -> Result
             format!("cancel it first: yard cancel {id}"),
         ));
     }
-    let count = text::count(jobs.len() as u64, "job");
+    let job_count = text::count(jobs.len() as u64, "job");
     confirm(
-        &format!("remove {count} of experiment {name}, with all logs, outputs and metrics?"),
+        &format!("remove {job_count} of experiment {name}, with all logs, outputs and metrics?"),
         yes,
     )?;
-    let mut code = 0;
-    for jobs in jobs.chunks(REMOVALS_PER_CALL) {
-        let jobs = jobs.iter().map(|job| job.id.to_string()).collect();
-        code = remove::rm(session, &JobsArgs { jobs, yes: true }).await?.max(code);
+    let mut exit_code = 0;
+    for batch in jobs.chunks(REMOVALS_PER_CALL) {
+        let jobs = batch.iter().map(|job| job.id.to_string()).collect();
+        exit_code = remove::rm(session, &JobsArgs { jobs, yes: true }).await?.max(exit_code);
     }
-    Ok(code)
+    Ok(exit_code)
 }

@@ -1,4 +1,4 @@
-//! File servers: volumes that nodes of the cluster serve.
+//! `yard fileserver`: volumes that the cluster's own nodes serve.
 
 use crate::args::{FileserverArgs, FileserverCommand};
 use crate::failure::{Failure, exit};
@@ -11,12 +11,12 @@ use yard_present::view::file_servers as view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
 
-/// How long a node may take until it serves something new.
+/// How long `fileserver create` waits for the node to start serving the volume.
 const READY_MAX: Duration = Duration::from_secs(30);
-/// Between two looks at that.
+/// The time between two status requests during that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard fileserver`.
 pub(crate) async fn file_server(
     session: &Session,
     command: &FileserverCommand,
@@ -24,6 +24,7 @@ pub(crate) async fn file_server(
     match command {
         FileserverCommand::Ls { workspace } => {
             let workspace = workspace.clone().unwrap_or_default();
+            // `look` makes the coordinator query the nodes for each server's status.
             let request =
                 v1::ListFileServersRequest { workspace, look: true, ..Default::default() };
             session.list(&view::listing(&all(session, &request).await?))?;
@@ -81,8 +82,8 @@ async fn create(session: &Session, args: &FileserverArgs) -> Result<(), Failure>
         );
         return Err(Failure::new(exit::REFUSED, message, &hint));
     }
-    let free = text::bytes(server.free_bytes);
-    say(&format!("{node} serves {path}, {free} free; to mount it in a job:"));
+    let free_space = text::bytes(server.free_bytes);
+    say(&format!("{node} serves {path}, {free_space} free; to mount it in a job:"));
     say(&format!("  mounts: [{{name: {name}, path: /{name}}}]"));
     if !args.read_only {
         say(&format!("to upload files: yard files put FILE mount:{name}/"));
@@ -90,18 +91,20 @@ async fn create(session: &Session, args: &FileserverArgs) -> Result<(), Failure>
     Ok(())
 }
 
-/// Waits until a file server serves, or says why it does not.
+/// Waits until a file server is no longer starting, or until the timeout. In the result, `problem`
+/// is empty if the server is ready.
 async fn ready(session: &Session, workspace: &str, name: &str) -> Result<v1::FileServer, Failure> {
-    let until = Instant::now() + READY_MAX;
+    let deadline = Instant::now() + READY_MAX;
     loop {
         let server = one(session, workspace, name).await?;
-        if !server.starts || Instant::now() > until {
+        if !server.starts || Instant::now() > deadline {
             return Ok(server);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Returns a file server with the status that its node reports.
 async fn one(session: &Session, workspace: &str, name: &str) -> Result<v1::FileServer, Failure> {
     let request = v1::ListFileServersRequest {
         workspace: workspace.into(),
@@ -109,18 +112,19 @@ async fn one(session: &Session, workspace: &str, name: &str) -> Result<v1::FileS
         look: true,
         ..Default::default()
     };
-    let found = all(session, &request).await?.into_iter().next();
-    found.ok_or_else(|| {
+    let server = all(session, &request).await?.into_iter().next();
+    server.ok_or_else(|| {
         let message = format!("workspace {workspace} has no file server {name}");
         Failure::new(exit::NOT_FOUND, message, "list the file servers: yard fileserver ls")
     })
 }
 
-/// What a node serves: names of volumes. Nothing where the cluster is of an earlier version.
+/// Returns the names of the volumes that a node serves. The list is empty if the request fails, for
+/// example because the coordinator is too old.
 pub(super) async fn of_node(session: &Session, node: &str) -> Vec<String> {
     let request = v1::ListFileServersRequest { node: node.into(), ..Default::default() };
-    let all = all(session, &request).await.unwrap_or_default();
-    all.into_iter().map(|server| server.name).collect()
+    let servers = all(session, &request).await.unwrap_or_default();
+    servers.into_iter().map(|server| server.name).collect()
 }
 
 async fn all(
@@ -130,8 +134,8 @@ async fn all(
     let Rows { rows: servers, .. } = all_pages(|page| {
         let request = v1::ListFileServersRequest { page: Some(page), ..request.clone() };
         async move {
-            let answer = session.client.file_servers(request).await?;
-            Ok((answer.servers, answer.page))
+            let response = session.client.file_servers(request).await?;
+            Ok((response.servers, response.page))
         }
     })
     .await?;

@@ -1,4 +1,4 @@
-//! Files in the directories of a job, on all nodes that it ran on, and on volumes.
+//! `yard files`: the files of volumes, and of a job on all nodes that it ran on.
 
 use super::{download, follow, upload};
 use crate::args::{FilesArgs, FilesCatArgs, FilesCommand};
@@ -14,7 +14,7 @@ use yard_sdk::files::{Place, RemoteFiles, TaskFiles};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::resolve_one;
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard files`.
 pub(crate) async fn files(session: &Session, command: &FilesCommand) -> Result<u8, Failure> {
     match command {
         FilesCommand::Ls(args) => ls(session, args).await,
@@ -26,46 +26,48 @@ pub(crate) async fn files(session: &Session, command: &FilesCommand) -> Result<u
 }
 
 async fn ls(session: &Session, args: &FilesArgs) -> Result<u8, Failure> {
-    let place = Place::read_all(&args.place)?;
-    if let Place::Job { job, .. } = &place
-        && place.is_whole_job()
+    let remote_path = Place::read_all(&args.place)?;
+    if let Place::Job { job, .. } = &remote_path
+        && remote_path.is_whole_job()
     {
         return ls_roots(session, job, args).await;
     }
-    let tasks = place.tasks(session, &args.spot.scope(), false).await?;
-    let mut all = Vec::new();
-    let mut missing = Vec::new();
-    for TaskFiles { index, is_alone, files } in &tasks {
-        let listed = async { merged(session, files.as_ref().map_err(Clone::clone)?).await };
-        match (listed.await, *is_alone) {
-            (listed, true) => (all, missing) = listed?,
-            (Ok((entries, lines)), _) => {
-                let named = |entry: v1::FileEntry| v1::FileEntry {
+    let all_tasks_by_default = false;
+    let tasks = remote_path.tasks(session, &args.spot.scope(), all_tasks_by_default).await?;
+    let mut all_entries = Vec::new();
+    let mut missing_notes = Vec::new();
+    for TaskFiles { index, is_alone: is_only_task, files } in &tasks {
+        let list_task = async { merged(session, files.as_ref().map_err(Clone::clone)?).await };
+        match list_task.await {
+            result if *is_only_task => (all_entries, missing_notes) = result?,
+            Ok((task_entries, task_notes)) => {
+                let with_task_prefix = |entry: v1::FileEntry| v1::FileEntry {
                     name: format!("{index}/{}", entry.name),
                     ..entry
                 };
-                all.extend(entries.into_iter().map(named));
-                missing.extend(lines.iter().map(|line| format!("task {index}: {line}")));
+                all_entries.extend(task_entries.into_iter().map(with_task_prefix));
+                missing_notes.extend(task_notes.iter().map(|note| format!("task {index}: {note}")));
             }
-            (Err(failure), _) => missing.push(format!("task {index}: {}", failure.message)),
+            Err(failure) => missing_notes.push(format!("task {index}: {}", failure.message)),
         }
     }
-    session.list(&view::file::listing(&all))?;
-    Ok(print_missing(&missing))
+    session.list(&view::file::listing(&all_entries))?;
+    Ok(print_missing(&missing_notes))
 }
 
-/// Lists the directories of a job.
+/// Lists the top-level directories of a job: its outputs and its code.
 async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, Failure> {
-    let logs = Place::Job { job: job.into(), path: "logs".into() }
-        .tasks(session, &args.spot.scope(), false)
-        .await?;
+    // Resolving the path `logs` yields the nodes that the job's first selected task ran on.
+    let logs_path = Place::Job { job: job.into(), path: "logs".into() };
+    let all_tasks_by_default = false;
+    let tasks = logs_path.tasks(session, &args.spot.scope(), all_tasks_by_default).await?;
     let mut roots = BTreeMap::new();
     // A task that has not run has no outputs.
-    if let Some(TaskFiles { files: Ok(files), .. }) = logs.first() {
-        for node in 0..files.nodes().len() {
-            let place =
-                v1::FilePlace { root: v1::FileRoot::Output.into(), ..files.place(node, "") };
-            for entry in entries(session, &place).await.unwrap_or_default() {
+    if let Some(TaskFiles { files: Ok(files), .. }) = tasks.first() {
+        for node_index in 0..files.nodes().len() {
+            let outputs_directory =
+                v1::FilePlace { root: v1::FileRoot::Output.into(), ..files.place(node_index, "") };
+            for entry in entries(session, &outputs_directory).await.unwrap_or_default() {
                 roots.entry(entry.name.clone()).or_insert(entry);
             }
         }
@@ -80,29 +82,33 @@ async fn ls_roots(session: &Session, job: &str, args: &FilesArgs) -> Result<u8, 
     Ok(0)
 }
 
-/// The entries of a directory on all nodes, each name once, and what could not be listed.
+/// Lists a directory on all nodes. Returns the entries, with each name once, and a note for each
+/// part that could not be listed.
 async fn merged(
     session: &Session,
     files: &RemoteFiles<'_>,
 ) -> Result<(Vec<v1::FileEntry>, Vec<String>), Failure> {
-    let found = files.locate().await?;
-    let mut all = BTreeMap::new();
-    for node in &found.nodes {
-        for entry in entries(session, &files.place(*node, &found.path)).await? {
-            all.entry(entry.name.clone()).or_insert(entry);
+    let location = files.locate().await?;
+    let mut entries_by_name = BTreeMap::new();
+    for node_index in &location.nodes {
+        for entry in entries(session, &files.place(*node_index, &location.path)).await? {
+            entries_by_name.entry(entry.name.clone()).or_insert(entry);
         }
     }
-    Ok((all.into_values().collect(), found.missing))
+    Ok((entries_by_name.into_values().collect(), location.missing))
 }
 
-/// The entries of a directory on one node.
-async fn entries(session: &Session, place: &v1::FilePlace) -> Result<Vec<v1::FileEntry>, Failure> {
+/// Lists a directory on one node.
+async fn entries(
+    session: &Session,
+    directory: &v1::FilePlace,
+) -> Result<Vec<v1::FileEntry>, Failure> {
     let Rows { rows: entries, .. } = all_pages(|page| {
-        let place = Some(place.clone());
+        let directory = Some(directory.clone());
         async move {
-            let request = v1::ListFilesRequest { place, page: Some(page) };
-            let answer = session.client.list_files(request).await?;
-            Ok((answer.entries, answer.page))
+            let request = v1::ListFilesRequest { place: directory, page: Some(page) };
+            let response = session.client.list_files(request).await?;
+            Ok((response.entries, response.page))
         }
     })
     .await?;
@@ -113,54 +119,58 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     if args.len == Some(0) {
         return Ok(0);
     }
-    let tasks = Place::read_all(&args.place)?.tasks(session, &args.spot.scope(), false).await?;
+    let remote_path = Place::read_all(&args.place)?;
+    let all_tasks_by_default = false;
+    let tasks = remote_path.tasks(session, &args.spot.scope(), all_tasks_by_default).await?;
     let mut writer = OutputWriter::open()?;
-    let mut missing = Vec::new();
+    let mut missing_notes = Vec::new();
     for TaskFiles { index, files, .. } in &tasks {
-        let printed = match files {
+        let result = match files {
             _ if writer.is_closed(Pipe::Out) => break,
             Ok(files) => print(session, files, args, &mut writer).await,
             Err(error) => Err(error.clone().into()),
         };
         writer.flush().await?;
-        match printed {
+        match result {
             Err(failure) if tasks.len() > 1 => {
-                missing.push(format!("task {index}: {}", failure.message));
+                missing_notes.push(format!("task {index}: {}", failure.message));
             }
-            printed => printed?,
+            result => result?,
         }
     }
-    Ok(print_missing(&missing))
+    Ok(print_missing(&missing_notes))
 }
 
-/// Prints a file of the first node that has it.
+/// Prints a file from the first node that has it.
 async fn print(
     session: &Session,
     files: &RemoteFiles<'_>,
     args: &FilesCatArgs,
     writer: &mut OutputWriter,
 ) -> Result<(), Failure> {
-    let found = files.locate().await?;
-    if found.kind != Kind::Directory {
-        files.note_other_versions(&found);
+    let location = files.locate().await?;
+    if location.kind != Kind::Directory {
+        files.note_other_versions(&location);
     }
-    let place = Some(files.place(found.nodes[0], &found.path));
+    let remote_file = Some(files.place(location.nodes[0], &location.path));
     let offset = args.offset;
+    // A length of 0 reads to the end of the file.
     let len = args.len.unwrap_or(0);
-    let request = v1::ReadFileRequest { place, offset, len, follow: false };
+    let request = v1::ReadFileRequest { place: remote_file, offset, len, follow: false };
     let mut file = session.client.read_file(request).on_wait(on_stream_wait);
-    // Until the reader closes the pipe.
+    // Stop early if the reader of stdout closes the pipe.
     while !writer.is_closed(Pipe::Out) {
         writer.ready().await;
         writer.check()?;
-        let Some(piece) = file.next().await? else { break };
-        writer.push(Pipe::Out, piece.data);
+        let Some(chunk) = file.next().await? else { break };
+        writer.push(Pipe::Out, chunk.data);
     }
     Ok(())
 }
 
-/// Prints what is missing, and returns the exit code.
-fn print_missing(missing: &[String]) -> u8 {
-    missing.iter().for_each(|line| say(&format!("missing: {}", text::harmless(line))));
-    if missing.is_empty() { 0 } else { exit::REFUSED }
+/// Prints the notes about files that could not be read. Returns the exit code, which is 0 only if
+/// there are none.
+fn print_missing(missing_notes: &[String]) -> u8 {
+    missing_notes.iter().for_each(|note| say(&format!("missing: {}", text::harmless(note))));
+    if missing_notes.is_empty() { 0 } else { exit::REFUSED }
 }

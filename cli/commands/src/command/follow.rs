@@ -1,4 +1,5 @@
-//! `files follow`: the end of a file and what is appended, as `tail -F`, over all attempts.
+//! `files follow`: prints the end of a file and all data that is appended, like `tail -F`, and
+//! continues with each new attempt of the task.
 
 use crate::args::FilesFollowArgs;
 use crate::failure::{Failure, exit};
@@ -11,74 +12,98 @@ use yard_proto::v1;
 use yard_sdk::files::Place;
 use yard_sdk::follow::{last_run, next_attempt};
 
-/// How far back the last lines are looked for.
+/// Only this many bytes at the end of a file are searched for its last lines.
 const TAIL_BYTES: u64 = 256 * 1024;
-/// Between two looks whether a file is there.
+/// The time between two checks of whether a missing file has been created.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The value of `tail_lines` that prints a file from its start.
+const ALL_LINES: usize = usize::MAX;
 
-/// Prints until the job has ended; of a volume, until somebody stops it.
+/// Follows a job's file until its task finishes, or a volume's file until the user interrupts.
 pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<u8, Failure> {
-    let place = Place::read_all(&args.place)?.find(session, &args.spot.scope()).await?;
+    let remote_file = Place::read_all(&args.place)?.find(session, &args.spot.scope()).await?;
     let mut follower =
         Follower { session, writer: OutputWriter::open()?, has_noted_absence: false };
-    let followed = if place.volume.is_empty() {
-        follower.over_attempts(place, args.tail).await
+    let result = if remote_file.volume.is_empty() {
+        follower.over_attempts(remote_file, args.tail).await
     } else {
-        follower.one(&place, args.tail).await.map(drop)
+        follower.one(&remote_file, args.tail).await.map(drop)
     };
     follower.writer.flush().await?;
-    followed.map(|()| 0)
+    result.map(|()| 0)
+}
+
+/// Why following a file stopped.
+enum FollowOutcome {
+    /// The file was printed completely, and will not grow any more.
+    EndOfFile,
+    /// The reader of stdout closed the pipe.
+    StdoutClosed,
 }
 
 struct Follower<'a> {
     session: &'a Session,
     writer: OutputWriter,
-    /// Whether it was told that the file is not there.
+    /// Whether the note about waiting for a missing file has been printed.
     has_noted_absence: bool,
 }
 
 impl Follower<'_> {
-    async fn over_attempts(&mut self, place: v1::FilePlace, tail: usize) -> Result<(), Failure> {
-        let is_one = place.attempt > 0;
-        let first = if is_one {
-            Some(place.attempt)
+    /// Follows the file in the attempt that `remote_file` names, or else in each attempt in turn.
+    async fn over_attempts(
+        &mut self,
+        remote_file: v1::FilePlace,
+        mut tail_lines: usize,
+    ) -> Result<(), Failure> {
+        let is_single_attempt = remote_file.attempt > 0;
+        let mut attempt_to_follow = if is_single_attempt {
+            Some(remote_file.attempt)
         } else {
-            next_attempt(self.session, place.job_id, place.task, 0).await?
+            next_attempt(self.session, remote_file.job_id, remote_file.task, 0).await?
         };
-        let mut next = first;
-        let mut tail = tail;
-        // Some attempts may have no such file, but not all.
-        let mut is_found = false;
-        let mut missing = None;
-        while let Some(attempt) = next {
-            let place = v1::FilePlace { attempt, ..place.clone() };
-            match self.one(&place, tail).await {
-                Ok(true) => is_found = true,
-                Ok(false) => return Ok(()),
-                Err(failure) if failure.exit == exit::NOT_FOUND => missing = Some(failure),
+        // A missing file is an error only if no attempt has it.
+        let mut has_found_file = false;
+        let mut not_found_failure = None;
+        while let Some(attempt) = attempt_to_follow {
+            let attempt_file = v1::FilePlace { attempt, ..remote_file.clone() };
+            match self.one(&attempt_file, tail_lines).await {
+                Ok(FollowOutcome::EndOfFile) => has_found_file = true,
+                Ok(FollowOutcome::StdoutClosed) => return Ok(()),
+                Err(failure) if failure.exit == exit::NOT_FOUND => {
+                    not_found_failure = Some(failure)
+                }
                 Err(failure) => return Err(failure),
             }
-            if is_one {
+            if is_single_attempt {
                 break;
             }
             self.writer.flush().await?;
-            next = next_attempt(self.session, place.job_id, place.task, attempt).await?;
-            next.iter().for_each(|next| say(&format!("note: following attempt {next}")));
-            // Of what is new, all is wanted.
-            tail = usize::MAX;
+            attempt_to_follow =
+                next_attempt(self.session, remote_file.job_id, remote_file.task, attempt).await?;
+            if let Some(new_attempt) = attempt_to_follow {
+                say(&format!("note: following attempt {new_attempt}"));
+            }
+            // `--tail` applies only to the first attempt that is followed.
+            tail_lines = ALL_LINES;
         }
-        missing.filter(|_| !is_found).map_or(Ok(()), Err)
+        not_found_failure.filter(|_| !has_found_file).map_or(Ok(()), Err)
     }
 
-    /// Prints one file to its end. Returns whether somebody still reads.
-    async fn one(&mut self, place: &v1::FilePlace, tail: usize) -> Result<bool, Failure> {
-        let mut may_come = true;
+    /// Follows one file to its end. If the file does not exist yet, waits while it may still be
+    /// created.
+    async fn one(
+        &mut self,
+        remote_file: &v1::FilePlace,
+        tail_lines: usize,
+    ) -> Result<FollowOutcome, Failure> {
+        let mut should_retry = true;
         loop {
-            match self.try_one(place, tail).await {
-                Err(failure) if failure.exit == exit::NOT_FOUND && may_come => {
-                    // If not, it may have come just before the end.
-                    may_come = self.may_come(place).await?;
-                    if may_come {
+            match self.try_one(remote_file, tail_lines).await {
+                Err(failure) if failure.exit == exit::NOT_FOUND && should_retry => {
+                    // Even if the attempt is over, retry once more: it may have created the file
+                    // just before it finished.
+                    should_retry = self.may_come(remote_file).await?;
+                    if should_retry {
                         if !std::mem::replace(&mut self.has_noted_absence, true) {
                             say(&format!("note: waiting for the file: {}", failure.message));
                         }
@@ -90,62 +115,76 @@ impl Follower<'_> {
         }
     }
 
-    /// Whether a file that is not there may still be written.
-    async fn may_come(&self, place: &v1::FilePlace) -> Result<bool, Failure> {
-        if !place.volume.is_empty() {
+    /// Returns whether a missing file may still be created: always on a volume, and for a job only
+    /// while the attempt is preparing or running.
+    async fn may_come(&self, remote_file: &v1::FilePlace) -> Result<bool, Failure> {
+        if !remote_file.volume.is_empty() {
             return Ok(true);
         }
-        let run = last_run(self.session, place.job_id, place.task).await?.run;
-        let is_live = matches!(run.state(), v1::TaskState::Preparing | v1::TaskState::Running);
-        Ok(run.attempt == place.attempt && is_live)
+        let task_run = last_run(self.session, remote_file.job_id, remote_file.task).await?.run;
+        let is_active =
+            matches!(task_run.state(), v1::TaskState::Preparing | v1::TaskState::Running);
+        Ok(task_run.attempt == remote_file.attempt && is_active)
     }
 
-    async fn try_one(&mut self, place: &v1::FilePlace, tail: usize) -> Result<bool, Failure> {
-        let offset = if tail == usize::MAX { 0 } else { self.tail_at(place, tail).await? };
-        let place = Some(place.clone());
-        let len = 0;
-        let follow = true;
-        let request = v1::ReadFileRequest { place, offset, len, follow };
+    /// Follows one file to its end. Fails with `exit::NOT_FOUND` if the file does not exist.
+    async fn try_one(
+        &mut self,
+        remote_file: &v1::FilePlace,
+        tail_lines: usize,
+    ) -> Result<FollowOutcome, Failure> {
+        let offset =
+            if tail_lines == ALL_LINES { 0 } else { self.tail_at(remote_file, tail_lines).await? };
+        // A length of 0 means no limit.
+        let request =
+            v1::ReadFileRequest { place: Some(remote_file.clone()), offset, len: 0, follow: true };
         let mut file = self.session.client.read_file(request);
-        let mut next = offset;
+        let mut expected_offset = offset;
         while !self.writer.is_closed(Pipe::Out) {
             self.writer.ready().await;
             self.writer.check()?;
-            let Some(piece) = file.next().await? else { return Ok(true) };
-            if piece.offset < next {
+            let Some(chunk) = file.next().await? else { return Ok(FollowOutcome::EndOfFile) };
+            if chunk.offset < expected_offset {
                 say("note: the file was replaced or truncated; following it from the start");
             }
-            next = piece.offset + piece.data.len() as u64;
-            self.writer.push(Pipe::Out, piece.data);
+            expected_offset = chunk.offset + chunk.data.len() as u64;
+            self.writer.push(Pipe::Out, chunk.data);
         }
-        Ok(false)
+        Ok(FollowOutcome::StdoutClosed)
     }
 
-    /// Where the last lines of a file begin.
-    async fn tail_at(&self, place: &v1::FilePlace, lines: usize) -> Result<u64, Failure> {
-        let read = |offset, len| {
-            let place = Some(place.clone());
+    /// Returns the byte offset at which the last `line_count` lines of a file start.
+    async fn tail_at(
+        &self,
+        remote_file: &v1::FilePlace,
+        line_count: usize,
+    ) -> Result<u64, Failure> {
+        let read_range = |offset, len| {
+            let place = Some(remote_file.clone());
             self.session.client.read_file(v1::ReadFileRequest { place, offset, len, follow: false })
         };
-        let size = read(0, 1).next().await?.map_or(0, |piece| piece.size_bytes);
-        let from = size.saturating_sub(TAIL_BYTES);
-        let mut file = read(from, TAIL_BYTES);
-        let mut end = Vec::new();
-        while let Some(piece) = file.next().await? {
-            end.extend_from_slice(&piece.data);
+        // Read one byte, because each chunk also reports the size of the file.
+        let size_bytes = read_range(0, 1).next().await?.map_or(0, |chunk| chunk.size_bytes);
+        let scan_offset = size_bytes.saturating_sub(TAIL_BYTES);
+        let mut file = read_range(scan_offset, TAIL_BYTES);
+        let mut tail_bytes = Vec::new();
+        while let Some(chunk) = file.next().await? {
+            tail_bytes.extend_from_slice(&chunk.data);
         }
-        Ok(from + begin_of(&end, lines) as u64)
+        Ok(scan_offset + begin_of(&tail_bytes, line_count) as u64)
     }
 }
 
-/// Where the last lines of a text begin. The end of the last one begins no other.
-fn begin_of(text: &[u8], lines: usize) -> usize {
-    if lines == 0 {
+/// Returns the offset at which the last `line_count` lines of `text` start. A trailing newline does
+/// not start another line.
+fn begin_of(text: &[u8], line_count: usize) -> usize {
+    if line_count == 0 {
         return text.len();
     }
-    let breaks = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
-    let mut begins = breaks.map(|(at, _)| at + 1).filter(|at| *at < text.len());
-    begins.nth(lines - 1).unwrap_or(0)
+    let newlines = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
+    let mut line_starts =
+        newlines.map(|(offset, _)| offset + 1).filter(|offset| *offset < text.len());
+    line_starts.nth(line_count - 1).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -154,14 +193,18 @@ mod tests {
 
     #[test]
     fn the_last_lines_begin_behind_a_line() {
-        for (text, lines, expected) in [
+        for (text, line_count, expected) in [
             ("a\nb\nc\n", 1, "c\n"),
             ("a\nb\nc", 2, "b\nc"),
             ("a\nb\n", 9, "a\nb\n"),
             ("a\nb\n", 0, ""),
             ("", 3, ""),
         ] {
-            assert_eq!(&text[begin_of(text.as_bytes(), lines)..], expected, "{text:?} {lines}");
+            assert_eq!(
+                &text[begin_of(text.as_bytes(), line_count)..],
+                expected,
+                "{text:?} {line_count}"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Images on nodes, and the cluster's logins of registries.
+//! `yard image`: the images that nodes have cached, and the cluster's registry credentials.
 
 use super::Program;
 use super::secrets::typed;
@@ -14,10 +14,10 @@ use yard_present::{text, view};
 use yard_proto::v1;
 use yard_sdk::now_wall_ms;
 
-/// Nodes that are asked at a time.
+/// The most nodes that are called concurrently.
 const NODES_AT_ONCE: usize = 16;
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard image`.
 pub(crate) async fn image(
     session: &Session,
     command: &ImageCommand,
@@ -25,34 +25,35 @@ pub(crate) async fn image(
 ) -> Result<u8, Failure> {
     match command {
         ImageCommand::Ls { nodes } => {
-            let mut all = Vec::new();
-            let list = async |node: &str| {
-                let answer = session.client.images(v1::ListImagesRequest { node: node.into() });
-                Ok(answer.await?.images)
+            let mut node_images = Vec::new();
+            let list_images = async |node: &str| {
+                let call = session.client.images(v1::ListImagesRequest { node: node.into() });
+                Ok(call.await?.images)
             };
-            let keep = |node: &str, images: Vec<_>| {
-                all.extend(images.into_iter().map(|image| (node.to_string(), image)));
+            let collect_images = |node: &str, images: Vec<_>| {
+                node_images.extend(images.into_iter().map(|image| (node.to_string(), image)));
             };
-            let asked = on_each(&chosen(session, nodes).await?, list, keep).await;
-            if asked.is_ok() || !all.is_empty() {
-                session.list(&view::images::list(&all, now_wall_ms()))?;
+            let result = on_each(&chosen(session, nodes).await?, list_images, collect_images).await;
+            if result.is_ok() || !node_images.is_empty() {
+                session.list(&view::images::list(&node_images, now_wall_ms()))?;
             }
-            asked?;
+            result?;
         }
         ImageCommand::Pull { image, nodes } => {
             let nodes = chosen(session, nodes).await?;
-            let draws = nodes.len() == 1 && io::stderr().is_terminal();
-            let pull = async |node: &str| pull(session, node, image, draws).await;
-            let report = |node: &str, digest| say(&format!("{node} has {image}: {digest}"));
-            on_each(&nodes, pull, report).await?;
+            let shows_progress = nodes.len() == 1 && io::stderr().is_terminal();
+            let pull_to_node = async |node: &str| pull(session, node, image, shows_progress).await;
+            let print_result = |node: &str, digest| say(&format!("{node} has {image}: {digest}"));
+            on_each(&nodes, pull_to_node, print_result).await?;
         }
         ImageCommand::Rm { image, nodes } => {
-            let remove = async |node: &str| {
+            let remove_from_node = async |node: &str| {
                 let request = v1::RemoveImageRequest { node: node.into(), reference: image.into() };
                 Ok(text::bytes(session.client.remove_image(request).await?.freed_bytes))
             };
-            let report = |node: &str, freed| say(&format!("{node}: image removed, {freed} freed"));
-            on_each(&chosen(session, nodes).await?, remove, report).await?;
+            let print_result =
+                |node: &str, freed_size| say(&format!("{node}: image removed, {freed_size} freed"));
+            on_each(&chosen(session, nodes).await?, remove_from_node, print_result).await?;
         }
         ImageCommand::Login { registry } => login(session, registry, program).await?,
         ImageCommand::Logout { registry } => {
@@ -77,48 +78,51 @@ pub(crate) async fn image(
             ));
         }
         ImageCommand::Logins => {
-            let answer = session.client.registry_logins(v1::ListRegistryLoginsRequest {}).await?;
-            session.list(&view::admin::secrets(&answer.secrets))?;
+            let response = session.client.registry_logins(v1::ListRegistryLoginsRequest {}).await?;
+            session.list(&view::admin::secrets(&response.secrets))?;
         }
     }
     Ok(0)
 }
 
-/// The nodes that are named; else those of a pool, or of all, that are up.
-async fn chosen(session: &Session, nodes: &ImageNodes) -> Result<Vec<String>, Failure> {
-    if !nodes.node.is_empty() {
-        return Ok(nodes.node.clone());
+/// Returns the nodes of `--node`. Without that flag, returns the nodes that are up, in `--pool` or
+/// in the whole cluster.
+async fn chosen(session: &Session, selection: &ImageNodes) -> Result<Vec<String>, Failure> {
+    if !selection.node.is_empty() {
+        return Ok(selection.node.clone());
     }
-    let pool = nodes.pool.as_deref().unwrap_or_default();
-    let all = super::nodes::all(&session.client, pool).await?;
-    let (asked, others): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|node| node.state() == v1::NodeState::Up);
-    if asked.is_empty() && nodes.pool.is_some() {
+    let pool = selection.pool.as_deref().unwrap_or_default();
+    let pool_nodes = super::nodes::all(&session.client, pool).await?;
+    let (up_nodes, skipped_nodes): (Vec<_>, Vec<_>) =
+        pool_nodes.into_iter().partition(|node| node.state() == v1::NodeState::Up);
+    if up_nodes.is_empty() && selection.pool.is_some() {
         let message = format!("no node in {pool} is up");
         return Err(Failure::new(exit::NOT_FOUND, message, "`yard node ls` shows the nodes"));
     }
-    if !others.is_empty() {
-        say(&format!("note: skipping nodes that are not up: {}", others.len()));
+    if !skipped_nodes.is_empty() {
+        say(&format!("note: skipping nodes that are not up: {}", skipped_nodes.len()));
     }
-    Ok(asked.into_iter().map(|node| node.name).collect())
+    Ok(up_nodes.into_iter().map(|node| node.name).collect())
 }
 
-/// Asks several nodes. One that fails keeps no other from its answer.
+/// Runs `call` for the nodes concurrently, and passes each success to `on_success`, in the order of
+/// `nodes`. A failure does not stop the other calls: the last one is returned, and earlier ones are
+/// printed.
 async fn on_each<T>(
     nodes: &[String],
-    ask: impl AsyncFn(&str) -> Result<T, Failure>,
-    mut take: impl FnMut(&str, T),
+    call: impl AsyncFn(&str) -> Result<T, Failure>,
+    mut on_success: impl FnMut(&str, T),
 ) -> Result<(), Failure> {
-    let ask = &ask;
-    let asked = stream::iter(nodes).map(|node| async move { (node, ask(node).await) });
-    let mut answers = asked.buffered(NODES_AT_ONCE);
+    let call = &call;
+    let calls = stream::iter(nodes).map(|node| async move { (node, call(node).await) });
+    let mut results = calls.buffered(NODES_AT_ONCE);
     let mut outcome = Ok(());
-    while let Some((node, answer)) = answers.next().await {
-        match answer {
-            Ok(answer) => take(node, answer),
+    while let Some((node, result)) = results.next().await {
+        match result {
+            Ok(response) => on_success(node, response),
             Err(failure) => {
-                if let Err(before) = std::mem::replace(&mut outcome, Err(failure)) {
-                    say(before.render().trim_end());
+                if let Err(earlier_failure) = std::mem::replace(&mut outcome, Err(failure)) {
+                    say(earlier_failure.render().trim_end());
                 }
             }
         }
@@ -126,36 +130,47 @@ async fn on_each<T>(
     outcome
 }
 
-/// Brings an image to a node. Returns its digest.
-async fn pull(session: &Session, node: &str, image: &str, draws: bool) -> Result<String, Failure> {
+/// Pulls an image to a node, and returns its digest. `shows_progress` draws a progress line on
+/// stderr.
+async fn pull(
+    session: &Session,
+    node: &str,
+    image: &str,
+    shows_progress: bool,
+) -> Result<String, Failure> {
     let request = v1::PullImageRequest { node: node.into(), reference: image.into() };
-    let mut answers = session.client.pull_image(request).await?;
+    let mut updates = session.client.pull_image(request).await?;
     let mut digest = String::new();
     loop {
-        let answer = answers.message().await;
-        if draws {
+        let received = updates.message().await;
+        if shows_progress {
+            // Erase the previous progress line.
             eprint!("\r\x1b[K");
         }
-        let Some(so_far) = answer.map_err(ClientError::from)? else { return Ok(digest) };
-        if draws && so_far.total_bytes > 0 {
-            eprint!("{}", view::images::progress(so_far.done_bytes, so_far.total_bytes));
+        let Some(update) = received.map_err(ClientError::from)? else { return Ok(digest) };
+        if shows_progress && update.total_bytes > 0 {
+            eprint!("{}", view::images::progress(update.done_bytes, update.total_bytes));
         }
-        digest = so_far.digest;
+        digest = update.digest;
     }
 }
 
 async fn login(session: &Session, registry: &str, program: Program) -> Result<(), Failure> {
     let host = registry_host(registry);
-    let host = host.map_err(|bad| Failure::usage(bad.message, bad.fix))?;
-    let login = typed(&format!("USER:PASSWORD for {host}"))?;
-    (program.check_registry_login)(&login, &host).map_err(|why| {
+    let host = host.map_err(|problem| Failure::usage(problem.message, problem.fix))?;
+    let credentials = typed(&format!("USER:PASSWORD for {host}"))?;
+    (program.check_registry_login)(&credentials, &host).map_err(|reason| {
         Failure::usage(
-            format!("the registry login {why}"),
+            format!("the registry login {reason}"),
             "give USER:PASSWORD, or ~/.docker/config.json",
         )
     })?;
-    let login = Some(v1::SecretValue { data: login.into() });
-    let request = v1::SetRegistryLoginRequest { host: host.clone(), login, ..Default::default() };
+    let credentials = Some(v1::SecretValue { data: credentials.into() });
+    let request = v1::SetRegistryLoginRequest {
+        host: host.clone(),
+        login: credentials,
+        ..Default::default()
+    };
     session.client.set_registry_login(request).await?;
     say(&format!(
         "credentials for {host} stored; all users' jobs use them unless they have their own"

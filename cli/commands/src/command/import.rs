@@ -1,4 +1,4 @@
-//! `yard import`.
+//! `yard import`: translates the job files of another system.
 
 use crate::args::{Global, ImportCommand};
 use crate::failure::{Failure, exit};
@@ -10,27 +10,35 @@ use yard_present::output::Format;
 use yard_present::text;
 use yard_sdk::error::chain;
 
+/// The largest input file that is accepted.
 const FILE_BYTES_MAX: usize = 1 << 20;
 
+/// Prints the translated job file.
 pub(super) fn import(global: &Global, command: &ImportCommand) -> Result<u8, Failure> {
     let ImportCommand::Batchai { job, cluster, provider } = command;
-    let import =
-        yard_sdk::batchai::import(read(job)?, cluster.as_deref().map(read).transpose()?, provider);
-    let import = import.map_err(|problem| Failure::new(exit::USAGE, problem, ""))?;
-    put(&import.item().render(global.output.unwrap_or(Format::Table)))?;
-    // Nobody may look at a redirected file before it is submitted.
+    let job_json = read(job)?;
+    let cluster_json = cluster.as_deref().map(read).transpose()?;
+    let translation = yard_sdk::batchai::import(job_json, cluster_json, provider);
+    let translation = translation.map_err(|problem| Failure::new(exit::USAGE, problem, ""))?;
+    put(&translation.item().render(global.output.unwrap_or(Format::Table)))?;
+    // Repeat the notes on stderr, because a redirected job file may be submitted without being
+    // read.
     if global.output.is_none() && !std::io::stdout().is_terminal() {
-        import.notes.iter().for_each(|note| say(&format!("note: {}", text::harmless(note))));
-        import.commands.iter().for_each(|line| say(&format!("run once: {}", text::harmless(line))));
+        translation.notes.iter().for_each(|note| say(&format!("note: {}", text::harmless(note))));
+        translation
+            .commands
+            .iter()
+            .for_each(|line| say(&format!("run once: {}", text::harmless(line))));
     }
     Ok(0)
 }
 
 fn read(path: &Path) -> Result<Value, Failure> {
-    let invalid =
+    let invalid_file =
         |problem: String, fix| Failure::usage(format!("{}: {problem}", path.display()), fix);
     let bytes = yard_runtime::files::read(path, FILE_BYTES_MAX);
     let bytes = bytes.map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?;
-    let text = yard_common::decode::text(&bytes).map_err(|it| invalid(it.message, it.fix))?;
-    serde_json::from_str(&text).map_err(|it| invalid(it.to_string(), "correct the JSON"))
+    let text = yard_common::decode::text(&bytes)
+        .map_err(|problem| invalid_file(problem.message, problem.fix))?;
+    serde_json::from_str(&text).map_err(|error| invalid_file(error.to_string(), "correct the JSON"))
 }

@@ -12,57 +12,64 @@ use yard_proto::v1;
 
 /// How long the checks of all jobs may take together.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Jobs that are checked concurrently.
+/// The most jobs that are checked concurrently.
 const CONCURRENT_MAX: usize = 4;
-/// How a notice about a volume begins.
+/// The prefix of a note about a volume.
 const MOUNTS: &str = "mounts: ";
 
-/// Prints the warnings of finished jobs on stderr. `names_jobs`: each is headed by its job's id.
-pub(super) async fn print(session: &Session, jobs: &[v1::Job], names_jobs: bool) {
+/// Prints the warnings of finished jobs on stderr. With `shows_job_ids`, a line with the job's id
+/// precedes each job's warnings.
+pub(super) async fn print(session: &Session, jobs: &[v1::Job], shows_job_ids: bool) {
     let deadline = Instant::now() + TIMEOUT;
-    let ids: Vec<u64> = jobs.iter().filter(|job| job.attempt > 0).map(|job| job.id).collect();
-    let checks = stream::iter(ids.clone()).map(|id| warnings(session, id));
+    let job_ids: Vec<u64> = jobs.iter().filter(|job| job.attempt > 0).map(|job| job.id).collect();
+    let checks = stream::iter(job_ids.clone()).map(|job_id| warnings(session, job_id));
     let mut checks = pin!(checks.buffered(CONCURRENT_MAX));
-    for (done, id) in ids.iter().enumerate() {
+    for (checked_count, job_id) in job_ids.iter().enumerate() {
         let Ok(Some(lines)) = timeout_at(deadline, checks.next()).await else {
-            let more = match ids.len() - done - 1 {
+            let others = match job_ids.len() - checked_count - 1 {
                 0 => String::new(),
-                others => format!(" and {others} more"),
+                other_count => format!(" and {other_count} more"),
             };
-            say(&format!("note: cannot check job {id}{more} for warnings in time: yard why {id}"));
+            say(&format!(
+                "note: cannot check job {job_id}{others} for warnings in time: yard why {job_id}"
+            ));
             return;
         };
-        if names_jobs && !lines.is_empty() {
-            say(&format!("job {id}:"));
+        if shows_job_ids && !lines.is_empty() {
+            say(&format!("job {job_id}:"));
         }
         lines.iter().for_each(|line| say(line));
     }
 }
 
+/// Returns the lines to print for one job, including a note if a check failed.
 async fn warnings(session: &Session, job_id: u64) -> Vec<String> {
     let request = v1::ExplainRequest { job_id, task_index: None };
-    let (explained, files) =
+    let (explain_result, output_warnings) =
         tokio::join!(session.client.explain(request), output_report::warnings(session, job_id));
-    let explanation = explained.ok().and_then(|answer| answer.explanation);
+    let explanation = explain_result.ok().and_then(|response| response.explanation);
     let mut lines = explanation.as_ref().map(explained_warnings).unwrap_or_default();
-    lines.extend(files.iter().filter(|text| !text.is_empty()).map(|text| text.trim_end().into()));
-    if explanation.is_none() || files.is_none() {
+    lines.extend(
+        output_warnings.iter().filter(|text| !text.is_empty()).map(|text| text.trim_end().into()),
+    );
+    if explanation.is_none() || output_warnings.is_none() {
         lines.push(format!("note: cannot check job {job_id} for warnings: yard why {job_id}"));
     }
     lines
 }
 
-/// The warnings and volume notices among what `why` prints.
+/// Extracts the warnings and the notes about volumes from a job's explanation: from its remarks,
+/// and from the lines that `yard` itself wrote to the failed rank's stderr.
 fn explained_warnings(explanation: &v1::Explanation) -> Vec<String> {
-    let tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
-    let tail = String::from_utf8_lossy(tail.unwrap_or_default());
-    let quoted = tail.lines().filter_map(|line| line.strip_prefix("yard: "));
+    let stderr_tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
+    let stderr_tail = String::from_utf8_lossy(stderr_tail.unwrap_or_default());
+    let yard_lines = stderr_tail.lines().filter_map(|line| line.strip_prefix("yard: "));
     let remarks = explanation.remarks.iter().map(String::as_str);
-    let warning = |line: &str| match Remark::decode(line) {
+    let to_warning = |line: &str| match Remark::decode(line) {
         Remark::Warning(text) => Some(format!("warning: {text}")),
         Remark::Note(text) => text.starts_with(MOUNTS).then(|| format!("warning: {text}")),
     };
-    remarks.chain(quoted).filter_map(warning).collect()
+    remarks.chain(yard_lines).filter_map(to_warning).collect()
 }
 
 #[cfg(test)]

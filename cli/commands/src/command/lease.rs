@@ -1,4 +1,4 @@
-//! Checks the lease that a pool was just given against the settings of all coordinators.
+//! Checks a pool's new lease duration against the settings of all coordinators.
 
 use crate::args::PoolArgs;
 use crate::output::say;
@@ -6,13 +6,14 @@ use crate::session::Session;
 use yard_present::view::lease::refused;
 use yard_proto::v1;
 
-/// Warns if a coordinator refuses `--lease`. The one that took the change checked only itself.
+/// Warns if any coordinator's settings do not allow the duration of `--lease`. The coordinator that
+/// accepted the change checked only its own settings.
 pub(super) async fn warn_if_refused(session: &Session, args: &PoolArgs) {
     let Some(lease) = args.lease else { return };
     match session.client.status(v1::StatusRequest::default()).await {
         Ok(status) => {
-            if let Some(found) = refused(&args.pool, lease.ms(), &status.members) {
-                say(&format!("warning: {}\n  fix: {}", found.problem, found.fix));
+            if let Some(finding) = refused(&args.pool, lease.ms(), &status.members) {
+                say(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
             }
         }
         Err(error) => say(&format!("note: cannot check the lease on all coordinators: {error}")),

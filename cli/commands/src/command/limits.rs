@@ -1,4 +1,4 @@
-//! What all jobs of a queue, workspace or user may have together.
+//! Quotas: the limits on all jobs of a queue, a workspace or a user together.
 
 use crate::args::LimitArgs;
 use crate::failure::Failure;
@@ -8,70 +8,76 @@ use yard_common::gpu::GPU_PARTS;
 use yard_proto::v1;
 use yard_proto::v1::limit_scope::What;
 
-/// Changes the bounds that the command line names, if any. `present`: what they are.
+/// Applies the quota flags to the `current` quota of `scope`. Sends no request if nothing changes.
 pub(super) async fn change(
     session: &Session,
-    what: What,
-    present: Option<v1::HolderLimit>,
+    scope: What,
+    current: Option<v1::HolderLimit>,
     args: &LimitArgs,
 ) -> Result<(), Failure> {
-    let present = present.unwrap_or_default();
-    let limit = changed(present, args)?;
-    if limit == present {
+    let current = current.unwrap_or_default();
+    let quota = changed(current, args)?;
+    if quota == current {
         return Ok(());
     }
-    // One that bounds nothing is none.
-    let amounts = limit.amounts.filter(|amounts| *amounts != v1::ResourceAmounts::default());
-    let bounds = v1::HolderLimit { amounts, ..limit } != v1::HolderLimit::default();
+    // A quota without any limit is removed rather than stored.
+    let amounts = quota.amounts.filter(|amounts| *amounts != v1::ResourceAmounts::default());
+    let has_any_limit = v1::HolderLimit { amounts, ..quota } != v1::HolderLimit::default();
     let request = v1::SetLimitRequest {
-        scope: Some(v1::LimitScope { what: Some(what) }),
-        limit: bounds.then_some(limit),
+        scope: Some(v1::LimitScope { what: Some(scope) }),
+        limit: has_any_limit.then_some(quota),
         ..v1::SetLimitRequest::default()
     };
     session.client.set_limit(request).await?;
     Ok(())
 }
 
-/// Whether the command line names any.
+/// Returns whether any quota flag is given.
 pub(super) fn is_named(args: &LimitArgs) -> bool {
     let LimitArgs { jobs_max, job_bytes_max, tasks_max, gpus_max } = args;
     [jobs_max, job_bytes_max, tasks_max, gpus_max].into_iter().any(Option::is_some)
 }
 
-/// The bounds with those that the command line names.
-fn changed(present: v1::HolderLimit, args: &LimitArgs) -> Result<v1::HolderLimit, Failure> {
-    let count = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
-    let bytes = |text: &str| match text.parse::<Bytes>() {
-        Ok(bytes) => Ok(bytes.0),
+/// Returns the `current` quota with the given flags applied.
+fn changed(current: v1::HolderLimit, args: &LimitArgs) -> Result<v1::HolderLimit, Failure> {
+    let parse_count = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
+    let parse_bytes = |text: &str| match text.parse::<Bytes>() {
+        Ok(Bytes(size_bytes)) => Ok(size_bytes),
         Err(error) => Err(error.to_string()),
     };
-    let gpus = |text: &str| Ok(count(text)?.saturating_mul(GPU_PARTS.into()));
+    let parse_gpu_parts = |text: &str| Ok(parse_count(text)?.saturating_mul(GPU_PARTS.into()));
     Ok(v1::HolderLimit {
-        jobs: bound("--jobs-max", args.jobs_max.as_deref(), present.jobs, count)?,
+        jobs: bound("--jobs-max", args.jobs_max.as_deref(), current.jobs, parse_count)?,
         job_bytes: {
             let text = args.job_bytes_max.as_deref();
-            bound("--job-bytes-max", text, present.job_bytes, bytes)?
+            bound("--job-bytes-max", text, current.job_bytes, parse_bytes)?
         },
-        tasks: bound("--tasks-max", args.tasks_max.as_deref(), present.tasks, count)?,
-        gpu_parts: bound("--gpus-max", args.gpus_max.as_deref(), present.gpu_parts, gpus)?,
-        ..present
+        tasks: bound("--tasks-max", args.tasks_max.as_deref(), current.tasks, parse_count)?,
+        gpu_parts: bound(
+            "--gpus-max",
+            args.gpus_max.as_deref(),
+            current.gpu_parts,
+            parse_gpu_parts,
+        )?,
+        ..current
     })
 }
 
-/// A bound that is given, `none`, or as it was.
+/// Returns one limit after applying its flag: the parsed value, no limit for `none`, or `current`
+/// if the flag is absent.
 fn bound(
     flag: &str,
-    text: Option<&str>,
-    present: Option<u64>,
-    read: impl Fn(&str) -> Result<u64, String>,
+    flag_value: Option<&str>,
+    current: Option<u64>,
+    parse: impl Fn(&str) -> Result<u64, String>,
 ) -> Result<Option<u64>, Failure> {
-    match text {
-        None => Ok(present),
+    match flag_value {
+        None => Ok(current),
         Some("none") => Ok(None),
-        Some(text) => match read(text) {
-            Ok(bound) => Ok(Some(bound)),
-            Err(why) => Err(Failure::usage(
-                format!("{flag} {text:?}: {why}"),
+        Some(flag_value) => match parse(flag_value) {
+            Ok(limit) => Ok(Some(limit)),
+            Err(reason) => Err(Failure::usage(
+                format!("{flag} {flag_value:?}: {reason}"),
                 "give a number, or none for no quota",
             )),
         },
@@ -81,22 +87,23 @@ fn bound(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::exit;
 
     #[test]
     fn what_is_not_named_stays() {
-        let present = v1::HolderLimit { jobs: Some(5), tasks: Some(7), ..Default::default() };
-        assert_eq!(changed(present, &LimitArgs::default()).unwrap(), present);
-        let text = |text: &str| Some(text.to_string());
+        let current = v1::HolderLimit { jobs: Some(5), tasks: Some(7), ..Default::default() };
+        assert_eq!(changed(current, &LimitArgs::default()).unwrap(), current);
+        let flag_value = |text: &str| Some(text.to_string());
         let args = LimitArgs {
-            jobs_max: text("none"),
-            job_bytes_max: text("1GiB"),
+            jobs_max: flag_value("none"),
+            job_bytes_max: flag_value("1GiB"),
             tasks_max: None,
-            gpus_max: text("8"),
+            gpus_max: flag_value("8"),
         };
-        let limit = changed(present, &args).unwrap();
-        assert_eq!((limit.jobs, limit.job_bytes, limit.tasks), (None, Some(1 << 30), Some(7)));
-        assert_eq!(limit.gpu_parts, Some(80_000));
-        let bad = LimitArgs { jobs_max: text("many"), ..LimitArgs::default() };
-        assert_eq!(changed(present, &bad).unwrap_err().exit, 64);
+        let quota = changed(current, &args).unwrap();
+        assert_eq!((quota.jobs, quota.job_bytes, quota.tasks), (None, Some(1 << 30), Some(7)));
+        assert_eq!(quota.gpu_parts, Some(80_000));
+        let invalid_args = LimitArgs { jobs_max: flag_value("many"), ..LimitArgs::default() };
+        assert_eq!(changed(current, &invalid_args).unwrap_err().exit, exit::USAGE);
     }
 }

@@ -1,4 +1,4 @@
-//! Commands that need no cluster, or find out why there is none.
+//! The commands that run without a `Session`: `login`, `doctor`, and those that need no cluster.
 
 use crate::args::{self, Global, LoginArgs};
 use crate::error_pages;
@@ -19,43 +19,55 @@ use yard_runtime::files;
 use yard_sdk::context::{Contexts, Environment, SelectedContext, check_name};
 use yard_sdk::now_wall_ms;
 
-/// Logs in, and remembers the cluster.
+/// A context name that is derived from a host name is truncated to this many characters.
+const CONTEXT_NAME_LEN_MAX: usize = 63;
+
+/// Logs in to a cluster, and saves the login as a context.
 pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
-    let folder = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&folder)?;
-    let authority =
-        args.address.split("://").last().and_then(|it| it.split('/').next()).unwrap_or_default();
+    let config_directory = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&config_directory)?;
+    let authority = args
+        .address
+        .split("://")
+        .last()
+        .and_then(|without_scheme| without_scheme.split('/').next())
+        .unwrap_or_default();
     let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
     let name = match &args.name {
         Some(name) => name.clone(),
         None => context_name(host),
     };
     check_name(&name)?;
-    let given =
+    let approval_from_token =
         |token| Approval { token, coordinators: vec![args.address.clone()], warnings: Vec::new() };
     let Approval { token, coordinators, .. } = match args.token.as_deref() {
-        Some("-") => given(all_of_standard_input()?),
-        Some(token) => given(token.into()),
+        Some("-") => approval_from_token(all_of_standard_input()?),
+        Some(token) => approval_from_token(token.into()),
         None => super::portal::authorize(&args.address).await?,
     };
-    let logged_in = yard_client::login_at_any(&coordinators, &token).await?;
-    let own = contexts.add(&folder, &name, coordinators);
-    logged_in.identity.save(&own).map_err(|error| Failure::local(&error, ""))?;
-    contexts.save(&folder)?;
-    say(&format!("logged in as {} at {}; the context is {name}", logged_in.name, args.address));
-    let peer = logged_in.identity.peer();
+    let login_result = yard_client::login_at_any(&coordinators, &token).await?;
+    let context_directory = contexts.add(&config_directory, &name, coordinators);
+    login_result.identity.save(&context_directory).map_err(|error| Failure::local(&error, ""))?;
+    contexts.save(&config_directory)?;
+    say(&format!("logged in as {} at {}; the context is {name}", login_result.name, args.address));
+    let peer = login_result.identity.peer();
     if !peer.is_renewable() {
         say(&format!("note: log in again after {}", text::moment(peer.not_after_wall_ms)));
     }
     Ok(0)
 }
 
-/// A name for the context of a host: `10.0.0.1` is `10-0-0-1`.
+/// Derives a context name from a host name: `10.0.0.1` becomes `10-0-0-1`.
 fn context_name(host: &str) -> String {
-    let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
-    let name: String = host.chars().map(legal).collect();
+    let to_name_char =
+        |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    let name: String = host.chars().map(to_name_char).collect();
     let name = name.trim_matches('-');
-    if name.is_empty() { "default".into() } else { name.chars().take(63).collect() }
+    if name.is_empty() {
+        "default".into()
+    } else {
+        name.chars().take(CONTEXT_NAME_LEN_MAX).collect()
+    }
 }
 
 /// Prints the page of an error code.
@@ -64,7 +76,7 @@ pub(crate) fn explain(code: &str) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Clusters that this machine knows.
+/// Lists the contexts (saved cluster logins) on this machine.
 pub(crate) fn contexts(global: &Global) -> Result<u8, Failure> {
     let contexts = Contexts::load(&Environment::of_process().folder()?)?;
     let summaries = contexts.contexts.iter().map(|(name, context)| view::admin::ContextSummary {
@@ -77,17 +89,17 @@ pub(crate) fn contexts(global: &Global) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Uses another cluster from now on.
+/// Makes `name` the current context.
 pub(crate) fn use_context(name: &str) -> Result<u8, Failure> {
-    let folder = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&folder)?;
+    let config_directory = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&config_directory)?;
     contexts.switch(name)?;
-    contexts.save(&folder)?;
+    contexts.save(&config_directory)?;
     say(&format!("switched to context {name}"));
     Ok(0)
 }
 
-/// What a new job file says.
+/// The job file that `yard init` writes.
 const JOB_FILE: &str = "\
 # A job for `yard run job.yaml`. `yard schema` prints every field with its default.
 name: hello
@@ -98,7 +110,7 @@ time_limit: 10m
 # image: python:3.12                       # a container image as its file system
 ";
 
-/// Writes a job file to start from.
+/// Writes a template job file. Never overwrites an existing file.
 pub(crate) fn init(path: &Path) -> Result<u8, Failure> {
     if path.exists() {
         let message = format!("{} already exists", path.display());
@@ -122,10 +134,10 @@ pub(crate) fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Looks for what is wrong; the exit code is 1 if something is.
+/// Diagnoses the login and the cluster. The exit code is 1 if a problem is found.
 pub(crate) async fn doctor(global: &Global) -> Result<u8, Failure> {
     let mut findings = Vec::new();
-    // An error ends the examination, and is its last finding.
+    // An error stops the checks, and is reported as the last finding.
     if let Err(failure) = examine(global, &mut findings).await {
         findings.push(finding(failure.message, failure.hint));
         say("note: the remaining checks did not run");
@@ -134,32 +146,34 @@ pub(crate) async fn doctor(global: &Global) -> Result<u8, Failure> {
     Ok(u8::from(!findings.is_empty()))
 }
 
-/// The options with which other commands connect, and where they come from.
+/// Returns a description of the login's source (a credential or a context), and the connection
+/// options that other commands would use.
 pub(super) fn client_options(
     global: &Global,
     environment: &Environment,
 ) -> Result<(String, Options), Failure> {
-    let flag = global.context.as_deref();
-    let address = global.address.as_deref();
-    let given = address.or(environment.address.as_deref());
-    if flag.is_none()
-        && let Some(options) = yard_sdk::credential::options(given, on_wait)?
+    let context_flag = global.context.as_deref();
+    let address_flag = global.address.as_deref();
+    let address_override = address_flag.or(environment.address.as_deref());
+    if context_flag.is_none()
+        && let Some(options) = yard_sdk::credential::options(address_override, on_wait)?
     {
         return Ok(("credential".into(), options));
     }
     let SelectedContext { name, context, addresses_only } =
-        Contexts::load(&environment.folder()?)?.choose(flag, address, environment)?;
+        Contexts::load(&environment.folder()?)?.choose(context_flag, address_flag, environment)?;
     let options = context.options(context.load_identity()?, addresses_only, on_wait);
     Ok((format!("context {name}"), options))
 }
 
+/// Runs the checks of `yard doctor`, and appends each problem to `findings`.
 async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Failure> {
     let environment = Environment::of_process();
-    let (source, options) = client_options(global, &environment)?;
+    let (login_source, options) = client_options(global, &environment)?;
     let identity = options.identity.clone();
-    let ends = identity.peer().not_after_wall_ms;
-    findings.extend(expiry(ends, now_wall_ms()));
-    say(&format!("{source}: {}", options.addresses.join(", ")));
+    let expires_wall_ms = identity.peer().not_after_wall_ms;
+    findings.extend(expiry(expires_wall_ms, now_wall_ms()));
+    say(&format!("{login_source}: {}", options.addresses.join(", ")));
     let client = Client::connect(&options)?;
     let status = client.status(v1::StatusRequest::default()).await?;
     // All other checks need a quorum, and so do their fixes.
@@ -168,29 +182,31 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
         say("note: the remaining checks did not run, because they need a quorum");
         return Ok(());
     }
-    let asked_at = now_wall_ms();
-    findings.extend(of_cluster(&status, asked_at));
+    let now_local_wall_ms = now_wall_ms();
+    findings.extend(of_cluster(&status, now_local_wall_ms));
     findings.extend(of_members(&status));
     findings.extend(of_versions(&status.members));
     findings.extend(status.alarms.iter().map(of_alarm));
-    let data = client.replication_status(v1::ReplicationStatusRequest::default()).await;
-    if let Some(data) = checked("stored data", data.map_err(Failure::from), findings) {
-        findings.extend(view::replication::findings(&data));
+    let replication = client.replication_status(v1::ReplicationStatusRequest::default()).await;
+    if let Some(replication) = checked("stored data", replication.map_err(Failure::from), findings)
+    {
+        findings.extend(view::replication::findings(&replication));
     }
-    // Only the leader knows how it reaches nodes.
-    let leads = |member: &&v1::Member| {
+    // List the nodes at the leader, because only it knows the route of each control stream.
+    let is_leader = |member: &&v1::Member| {
         status.leader.as_ref().is_some_and(|leader| leader.member_id == member.id)
     };
-    let leader = status.members.iter().find(leads).map(|leader| leader.address.clone());
-    let addresses = leader.into_iter().chain(options.addresses.clone()).collect();
-    let leader = Client::connect(&Options { addresses, ..options })?;
-    let nodes = super::nodes::all(&leader, "").await?;
+    let leader_address = status.members.iter().find(is_leader).map(|leader| leader.address.clone());
+    let addresses = leader_address.into_iter().chain(options.addresses.clone()).collect();
+    let leader_client = Client::connect(&Options { addresses, ..options })?;
+    let any_pool = "";
+    let nodes = super::nodes::all(&leader_client, any_pool).await?;
     findings.extend(of_cordons(&nodes));
     findings.extend(of_shortages(&nodes));
     findings.extend(of_health(&nodes));
     findings.extend(of_detours(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
-    if let Some(pools) = checked("pools", super::pools::all(&leader).await, findings) {
+    if let Some(pools) = checked("pools", super::pools::all(&leader_client).await, findings) {
         findings.extend(view::lease::findings(&pools, &status.members));
         for member in status.members.iter().filter(|member| member.longest_lease_ms.is_none()) {
             say(&format!(
@@ -200,50 +216,55 @@ async fn examine(global: &Global, findings: &mut Vec<Finding>) -> Result<(), Fai
         }
         view::doctor::lease_notes(&pools).iter().for_each(|note| say(note));
     }
-    if let Some(machines) =
-        checked("machines", super::scale::list(&leader, "", false).await, findings)
-    {
-        let kept = machines.rows.iter().filter_map(view::vm::kept);
-        findings.extend(kept.map(|(problem, fix)| finding(problem, fix)));
+    let includes_deleted = false;
+    let machines = super::scale::list(&leader_client, any_pool, includes_deleted).await;
+    if let Some(machines) = checked("machines", machines, findings) {
+        let retention_problems = machines.rows.iter().filter_map(view::vm::kept);
+        findings.extend(retention_problems.map(|(problem, fix)| finding(problem, fix)));
     }
     if let Some(users) = checked("administrators", super::users::all(&client).await, findings) {
-        let left = ends.saturating_sub(now_wall_ms());
-        let own = identity.peer().principal.number();
-        findings.extend(of_administrators(&users, own, left));
+        let certificate_remaining_ms = expires_wall_ms.saturating_sub(now_wall_ms());
+        let own_user_id = identity.peer().principal.number();
+        findings.extend(of_administrators(&users, own_user_id, certificate_remaining_ms));
         findings.extend(view::sso::findings(&users));
     }
     Ok(())
 }
 
-/// The input of a check, or else reports that the check did not run. A missing role is no problem
-/// of the cluster, so it gives only a note.
-fn checked<T>(what: &str, input: Result<T, Failure>, findings: &mut Vec<Finding>) -> Option<T> {
-    match input {
-        Ok(input) => return Some(input),
+/// Returns the data that a check needs. If fetching it failed, adds a finding that `subject` could
+/// not be checked. A missing role is not a problem of the cluster, so it only prints a note.
+fn checked<T>(subject: &str, result: Result<T, Failure>, findings: &mut Vec<Finding>) -> Option<T> {
+    match result {
+        Ok(data) => return Some(data),
         Err(Failure { exit: exit::DENIED, message, .. }) => {
-            say(&format!("note: did not check {what}: {message}"));
+            say(&format!("note: did not check {subject}: {message}"));
         }
         Err(Failure { message, hint, .. }) => {
-            findings.push(finding(format!("cannot check {what}: {message}"), hint));
+            findings.push(finding(format!("cannot check {subject}: {message}"), hint));
         }
     }
     None
 }
 
-/// Whether anybody can let people in when the logins of today have run out or are lost. That there
-/// is but one administrator is usual where one person works, and is only told.
-fn of_administrators(users: &[v1::User], own: u64, left_ms: u64) -> Option<Finding> {
+/// Checks for the risk of losing all administrative access. Returns a finding if the caller is the
+/// only administrator, and their certificate expires soon. Otherwise a single administrator only
+/// causes a note, because that is usual on a one-person cluster.
+fn of_administrators(
+    users: &[v1::User],
+    own_user_id: u64,
+    certificate_remaining_ms: u64,
+) -> Option<Finding> {
     let is_admin =
         |grant: &v1::Grant| grant.workspace.is_empty() && grant.role == v1::Role::Admin as i32;
     let mut admins = users.iter().filter(|user| !user.disabled && user.grants.iter().any(is_admin));
-    let (Some(only), None) = (admins.next(), admins.next()) else { return None };
-    let name = &only.name;
+    let (Some(sole_admin), None) = (admins.next(), admins.next()) else { return None };
+    let name = &sole_admin.name;
     let fix = "yard user add NAME --role admin; yard user invite NAME. To recover lost \
          credentials, run as root on a coordinator: yard coordinator login";
-    if u64::from(only.id) == own && left_ms < EXPIRY_MS {
-        let left = text::duration(left_ms);
+    if u64::from(sole_admin.id) == own_user_id && certificate_remaining_ms < EXPIRY_MS {
+        let remaining = text::duration(certificate_remaining_ms);
         let problem =
-            format!("the certificate of {name}, the only administrator, expires in {left}");
+            format!("the certificate of {name}, the only administrator, expires in {remaining}");
         return Some(finding(problem, fix));
     }
     say(&format!(
@@ -277,10 +298,10 @@ mod tests {
 
     #[test]
     fn init_never_overwrites() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("job.yaml");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("job.yaml");
         assert_eq!(init(&path), Ok(0));
-        assert_eq!(init(&path).unwrap_err().exit, 1);
+        assert_eq!(init(&path).unwrap_err().exit, exit::REFUSED);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), JOB_FILE);
     }
 
@@ -299,24 +320,31 @@ mod tests {
 
     #[test]
     fn the_only_administrator_is_found_before_the_login_ends() {
+        let admin_id: u32 = 0;
+        let operator_id: u32 = 1;
         let user = |id, role: v1::Role, disabled| {
             let grants = vec![v1::Grant { workspace: String::new(), role: role.into() }];
             v1::User { id, name: format!("u{id}"), grants, disabled, ..v1::User::default() }
         };
         let mut users = vec![
-            user(0, v1::Role::Admin, false),
-            user(1, v1::Role::Operator, false),
+            user(admin_id, v1::Role::Admin, false),
+            user(operator_id, v1::Role::Operator, false),
             user(2, v1::Role::Admin, true),
         ];
-        let found = of_administrators(&users, 0, EXPIRY_MS - 1).unwrap();
+        let expiry_finding = of_administrators(&users, admin_id.into(), EXPIRY_MS - 1).unwrap();
         assert_eq!(
-            found.problem,
+            expiry_finding.problem,
             "the certificate of u0, the only administrator, expires in 2d23h"
         );
-        assert_eq!(of_administrators(&users, 0, EXPIRY_MS), None);
-        assert_eq!(of_administrators(&users, 1, 0), None, "that of an operator");
+        assert_eq!(of_administrators(&users, admin_id.into(), EXPIRY_MS), None);
+        assert_eq!(
+            of_administrators(&users, operator_id.into(), 0),
+            None,
+            "the caller is only an operator"
+        );
+        // Enable the second administrator.
         users[2].disabled = false;
-        assert_eq!(of_administrators(&users, 0, 0), None);
+        assert_eq!(of_administrators(&users, admin_id.into(), 0), None);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 use yard_common::spec::time::{Day, Time};
 
-/// The moment that the value of `flag` means in the time zone of `now`.
+/// Resolves the value of `flag` to an instant, in the time zone of `now`.
 pub(super) fn resolve(
     flag: &str,
     time: Time,
@@ -17,44 +17,53 @@ pub(super) fn resolve(
     })
 }
 
+/// Like [`resolve`], but returns `None` if the result is out of range.
 fn moment(time: Time, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let zone = now.time_zone().clone();
     match time {
         Time::At(wall_ms) => Some(at(wall_ms)?.to_zoned_datetime(zone)),
-        Time::Civil(ms) => {
-            at(ms)?.to_zoned_datetime(TimeZone::UTC).datetime().to_zoned_datetime(zone).ok()
+        Time::Civil(civil_ms) => {
+            // `civil_ms` encodes a date and time as if in UTC. Decode it, then apply the local
+            // zone.
+            at(civil_ms)?.to_zoned_datetime(TimeZone::UTC).datetime().to_zoned_datetime(zone).ok()
         }
         Time::After(delay) => now.checked_add(duration(delay.ms())?).ok(),
-        Time::Ago(ms) => now.checked_sub(duration(ms)?).ok(),
+        Time::Ago(age_ms) => now.checked_sub(duration(age_ms)?).ok(),
         Time::OfDay { day, clock_ms } => {
             on_day(day, ClockTime::midnight().checked_add(duration(clock_ms)?).ok()?, now)
         }
     }
 }
 
-fn on_day(day: Day, clock: ClockTime, now: &ZonedDateTime) -> Option<ZonedDateTime> {
-    let on = |date: Date| date.to_datetime(clock).to_zoned_datetime(now.time_zone().clone()).ok();
-    let week = std::iter::successors(Some(now.date()), |date| date.tomorrow().ok()).take(8);
-    let mut upcoming = week.filter_map(on).filter(|start| start > now);
+/// Returns the instant at which the local clock shows `clock_time` on `day`.
+fn on_day(day: Day, clock_time: ClockTime, now: &ZonedDateTime) -> Option<ZonedDateTime> {
+    let at_clock_time =
+        |date: Date| date.to_datetime(clock_time).to_zoned_datetime(now.time_zone().clone()).ok();
+    // Eight days, because today's weekday means next week once the time has passed.
+    let candidate_dates =
+        std::iter::successors(Some(now.date()), |date| date.tomorrow().ok()).take(8);
+    let mut upcoming = candidate_dates.filter_map(at_clock_time).filter(|instant| instant > now);
     match day {
-        Day::Today => on(now.date()),
-        Day::Tomorrow => on(now.date().tomorrow().ok()?),
+        Day::Today => at_clock_time(now.date()),
+        Day::Tomorrow => at_clock_time(now.date().tomorrow().ok()?),
         Day::Next => upcoming.next(),
-        Day::Weekday(weekday) => upcoming
-            .find(|start| usize::try_from(start.weekday().to_monday_zero_offset()) == Ok(weekday)),
+        Day::Weekday(weekday) => upcoming.find(|instant| {
+            usize::try_from(instant.weekday().to_monday_zero_offset()) == Ok(weekday)
+        }),
     }
 }
 
-/// A moment in milliseconds since 1970. Never 0, which requests use for "now".
-pub(super) fn wall_ms(moment: &ZonedDateTime) -> u64 {
-    moment.timestamp().as_millisecond().max(1).unsigned_abs()
+/// Converts an instant to milliseconds since the Unix epoch. Never returns 0, which means "now" in
+/// requests.
+pub(super) fn wall_ms(instant: &ZonedDateTime) -> u64 {
+    instant.timestamp().as_millisecond().max(1).unsigned_abs()
 }
 
 fn duration(ms: u64) -> Option<SignedDuration> {
     Some(SignedDuration::from_millis(ms.try_into().ok()?))
 }
 
-/// A time in the local time zone, such as `Mon 2027-01-04 09:00 CET`.
+/// Formats a time in the local time zone, such as `Mon 2027-01-04 09:00 CET`.
 pub(super) fn format(wall_ms: u64) -> String {
     let local = at(wall_ms).unwrap_or_default().to_zoned_datetime(TimeZone::system());
     local.strftime("%a %F %H:%M %Z").to_string()
@@ -74,7 +83,7 @@ mod tests {
         // A Friday, two days before the clocks change.
         let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let now = "2027-03-26T11:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(zone);
-        for (text, utc) in [
+        for (text, expected_utc) in [
             ("mon 09:00", "03-29 07:00"),
             ("Friday 9:00", "04-02 07:00"),
             ("fri 13:00", "03-26 12:00"),
@@ -88,8 +97,8 @@ mod tests {
             ("+5M", "03-26 11:05"),
             ("Now", "03-26 11:00"),
         ] {
-            let found = moment(start_time(text).expect(text), &now).expect(text).timestamp();
-            assert_eq!(found.strftime("%m-%d %H:%M").to_string(), utc, "{text}");
+            let resolved = moment(start_time(text).expect(text), &now).expect(text).timestamp();
+            assert_eq!(resolved.strftime("%m-%d %H:%M").to_string(), expected_utc, "{text}");
         }
         for text in ["mon", "s 09:00", "mon 25:00", "2027-02-30 09:00", "someday 09:00", ""] {
             assert!(start_time(text).is_err(), "{text}");

@@ -1,4 +1,5 @@
-//! What ranks wrote, of one attempt after the other if they are followed.
+//! `yard logs`: prints the stdout and stderr of ranks. With `--follow`, it continues with each new
+//! attempt.
 
 use super::printer::{PrintOptions, Printer};
 use crate::args::{LogsArgs, PastTime};
@@ -13,9 +14,9 @@ use yard_sdk::now_wall_ms;
 use yard_sdk::select::{SelectedJob, resolve_one};
 use yard_sdk::tasks::{Task, selected};
 
-/// Ranks up to which all of them are shown.
+/// By default, all ranks are shown only for gangs of up to this many ranks.
 const ALL_RANKS_MAX: u32 = 8;
-/// Ranks that one command line may name.
+/// The most ranks that `--rank` may list.
 const RANKS_MAX: usize = 1_024;
 
 /// Whether an unavailable log is requested again for a few seconds.
@@ -25,107 +26,121 @@ enum Retries {
     None,
 }
 
-/// Prints what ranks wrote.
+/// Whether the process that reads the printed logs still has its pipe open.
+enum ReaderState {
+    Open,
+    Closed,
+}
+
+/// Runs `yard logs`.
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failure> {
     let since_wall_ms = args.since.map_or(0, PastTime::wall_ms);
-    let chosen = resolve_one(session, &args.job).await?;
-    let Ok(task) = chosen.only_task() else {
-        return logs_of_tasks(session, args, &chosen, since_wall_ms).await;
+    let selected_job = resolve_one(session, &args.job).await?;
+    let Ok(task) = selected_job.only_task() else {
+        return logs_of_tasks(session, args, &selected_job, since_wall_ms).await;
     };
     if task.is_none() {
-        note_other_tasks(session, chosen.job).await?;
+        note_other_tasks(session, selected_job.job).await?;
     }
-    logs_of_task(session, args, chosen.job, task, since_wall_ms, Retries::Allowed).await.map(|_| 0)
+    logs_of_task(session, args, selected_job.job, task, since_wall_ms, Retries::Allowed)
+        .await
+        .map(|_| 0)
 }
 
 /// Prints several tasks one after the other, each after a line on standard error that names it.
 async fn logs_of_tasks(
     session: &Session,
     args: &LogsArgs,
-    chosen: &SelectedJob,
+    selected_job: &SelectedJob,
     since_wall_ms: u64,
 ) -> Result<u8, Failure> {
-    let job = chosen.job;
-    let mut code = 0;
-    let mut failed = 0;
+    let job_id = selected_job.job;
+    let mut exit_code = 0;
+    let mut failed_count = 0;
     let mut retries = Retries::Allowed;
-    for Task { index, attempt, .. } in selected(session, chosen).await? {
-        say(&format!("==> {job}[{index}] <=="));
+    for Task { index, attempt, .. } in selected(session, selected_job).await? {
+        say(&format!("==> {job_id}[{index}] <=="));
         if attempt == 0 && !args.follow {
             say("note: this task has not run");
             continue;
         }
-        match logs_of_task(session, args, job, Some(index), since_wall_ms, retries).await {
-            Ok(true) => {}
-            Ok(false) => break,
+        match logs_of_task(session, args, job_id, Some(index), since_wall_ms, retries).await {
+            Ok(ReaderState::Open) => {}
+            Ok(ReaderState::Closed) => break,
             Err(failure) => {
                 if failure.exit == exit::UNREACHABLE {
-                    // If the coordinators respond, only a node is down. It may have run thousands
-                    // of these tasks, so the command must not wait for each.
-                    session.client.job(v1::GetJobRequest { job_id: job }).await?;
+                    // Probe the coordinators. If they respond, only a node is down. That node may
+                    // have run thousands of these tasks, so stop retrying for each.
+                    session.client.job(v1::GetJobRequest { job_id }).await?;
                     if !args.follow {
                         retries = Retries::None;
                     }
                 }
-                failed += 1;
+                failed_count += 1;
                 say(failure.render().trim_end());
-                code = failure.exit;
+                exit_code = failure.exit;
             }
         }
     }
-    if failed > 0 {
-        say(&format!("error: cannot read the logs of {failed} of the selected tasks"));
+    if failed_count > 0 {
+        say(&format!("error: cannot read the logs of {failed_count} of the selected tasks"));
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
-/// Prints one task. Returns false if the reader has closed the pipe.
+/// Prints the logs of one task.
 async fn logs_of_task(
     session: &Session,
     args: &LogsArgs,
-    job: u64,
+    job_id: u64,
     task: Option<u32>,
     mut since_wall_ms: u64,
     retries: Retries,
-) -> Result<bool, Failure> {
+) -> Result<ReaderState, Failure> {
     if args.tail == Some(0) {
-        // No line of what is there; the request's 0 means all of them.
+        // `--tail 0` shows no existing lines, but 0 in the request means all lines. So select new
+        // lines by their time instead.
         if !args.follow {
-            return Ok(true);
+            return Ok(ReaderState::Open);
         }
         since_wall_ms = now_wall_ms();
     }
-    let wanted = match (args.attempt, args.previous) {
-        (Some(attempt), _) => attempt,
-        (None, true) => previous(session, job, task).await?,
-        (None, false) => 0,
+    let requested_attempt = resolve_attempt(session, args, job_id, task).await?;
+    let follows_new_attempts = args.follow && requested_attempt == 0;
+    let first_attempt = if follows_new_attempts {
+        next_attempt(session, job_id, task, 0).await?
+    } else {
+        Some(requested_attempt)
     };
-    let goes_on = args.follow && wanted == 0;
-    let first = if goes_on { next_attempt(session, job, task, 0).await? } else { Some(wanted) };
-    let Some(mut attempt) = first else {
+    let Some(mut attempt) = first_attempt else {
         say("note: no logs: the job finished without starting an attempt");
-        return Ok(true);
+        return Ok(ReaderState::Open);
     };
-    let named = args.rank.as_deref().filter(|list| *list != "all").map(parse_ranks).transpose()?;
-    let mut printer = printer(args, named.as_deref())?;
+    let listed_ranks =
+        args.rank.as_deref().filter(|list| *list != "all").map(parse_ranks).transpose()?;
+    let mut printer = printer(args, listed_ranks.as_deref())?;
     let mut tail_lines = args.tail.unwrap_or(0);
     loop {
-        let ranks = match &named {
+        let ranks = match &listed_ranks {
             Some(ranks) => ranks.clone(),
             None if args.prepare || args.rank.is_some() => Vec::new(),
             None => {
-                let relevant = relevant_ranks(session, job, task).await?;
-                relevant.note.iter().for_each(|note| printer.say(note));
-                relevant.ranks
+                let selection = relevant_ranks(session, job_id, task).await?;
+                selection.note.iter().for_each(|note| printer.say(note));
+                selection.ranks
             }
         };
         let request = v1::LogsRequest {
-            job_id: job,
+            job_id,
             task_index: task.unwrap_or(0),
             task,
             attempt,
             ranks,
-            stream: if args.stderr { v1::LogStream::Stderr.into() } else { 0 },
+            stream: if args.stderr {
+                v1::LogStream::Stderr.into()
+            } else {
+                v1::LogStream::Unspecified.into()
+            },
             tail_lines,
             follow: args.follow,
             since_wall_ms,
@@ -133,46 +148,64 @@ async fn logs_of_task(
             prepare: args.prepare,
             ..v1::LogsRequest::default()
         };
-        let shown = show(session, &mut printer, request, retries).await;
-        // What came before something went wrong is told before that is.
+        let result = show(session, &mut printer, request, retries).await;
+        // Flush the logs received so far, so that they precede any error message.
         printer.end();
         printer.flush().await?;
-        let Some(shown) = shown? else { return Ok(false) };
-        if !goes_on {
-            return Ok(true);
+        let Some(printed_attempt) = result? else { return Ok(ReaderState::Closed) };
+        if !follows_new_attempts {
+            return Ok(ReaderState::Open);
         }
-        match next_attempt(session, job, task, shown).await? {
-            Some(next) => {
-                printer.say(&format!("note: attempt {shown} finished; following attempt {next}"));
-                attempt = next;
-                // Of what is new, all is wanted.
+        match next_attempt(session, job_id, task, printed_attempt).await? {
+            Some(new_attempt) => {
+                printer.say(&format!(
+                    "note: attempt {printed_attempt} finished; following attempt {new_attempt}"
+                ));
+                attempt = new_attempt;
+                // `--tail` applies only to the first attempt; 0 requests all lines.
                 tail_lines = 0;
             }
-            None => return Ok(true),
+            None => return Ok(ReaderState::Open),
         }
     }
 }
 
-fn printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<Printer, Failure> {
-    let one_rank = ranks.is_some_and(|ranks| ranks.len() == 1);
-    Printer::new(PrintOptions { raw: args.raw, times: args.timestamps, one_rank })
+/// Returns the attempt that `--attempt` or `--previous` selects, or else 0, which requests the
+/// latest attempt.
+async fn resolve_attempt(
+    session: &Session,
+    args: &LogsArgs,
+    job_id: u64,
+    task: Option<u32>,
+) -> Result<u32, Failure> {
+    match args.attempt {
+        Some(attempt) => Ok(attempt),
+        None if args.previous => previous(session, job_id, task).await,
+        None => Ok(0),
+    }
 }
 
-/// Says that an array has more output than that of its first task.
+fn printer(args: &LogsArgs, ranks: Option<&[u32]>) -> Result<Printer, Failure> {
+    let is_single_rank = ranks.is_some_and(|ranks| ranks.len() == 1);
+    Printer::new(PrintOptions { raw: args.raw, times: args.timestamps, one_rank: is_single_rank })
+}
+
+/// Prints a note if the job is an array, of which only the first task is shown.
 async fn note_other_tasks(session: &Session, job_id: u64) -> Result<(), Failure> {
-    let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-    let job = answer.job.unwrap_or_default();
+    let response = session.client.job(v1::GetJobRequest { job_id }).await?;
+    let job = response.job.unwrap_or_default();
     if job.is_array && job.task_count > 1 {
-        let count = job.task_count;
+        let task_count = job.task_count;
         say(&format!(
-            "note: showing the first of {count} tasks; for another: yard logs \
+            "note: showing the first of {task_count} tasks; for another: yard logs \
              '{job_id}[INDEX]'"
         ));
     }
     Ok(())
 }
 
-/// Prints one attempt. Returns which it was; none: nobody reads any more.
+/// Prints the logs of one attempt. Returns the attempt's number, or `None` if the reader has closed
+/// the pipe.
 async fn show(
     session: &Session,
     printer: &mut Printer,
@@ -180,7 +213,7 @@ async fn show(
     retries: Retries,
 ) -> Result<Option<u32>, Failure> {
     let mut attempt = request.attempt;
-    let reader = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
+    let main_pipe = if request.stream() == v1::LogStream::Stderr { Pipe::Err } else { Pipe::Out };
     let mut logs = session.client.logs(request).on_wait(on_stream_wait);
     if retries == Retries::None {
         logs = logs.without_retries();
@@ -191,32 +224,32 @@ async fn show(
         }
         printer.print(&item);
         printer.ready().await?;
-        if printer.is_closed(reader) {
+        if printer.is_closed(main_pipe) {
             return Ok(None);
         }
     }
     Ok(Some(attempt))
 }
 
-/// The attempt before the last.
-async fn previous(session: &Session, job: u64, task: Option<u32>) -> Result<u32, Failure> {
-    let run = last_run(session, job, task).await?.run;
-    let last = run.attempt;
+/// Returns the number of the attempt before the latest.
+async fn previous(session: &Session, job_id: u64, task: Option<u32>) -> Result<u32, Failure> {
+    let latest_attempt = last_run(session, job_id, task).await?.run.attempt;
     let hint = "list the attempts: yard show JOB --attempts";
-    let none = || Failure::usage(format!("there is no attempt before attempt {last}"), hint);
-    last.checked_sub(1).filter(|attempt| *attempt > 0).ok_or_else(none)
+    let no_such_attempt =
+        || Failure::usage(format!("there is no attempt before attempt {latest_attempt}"), hint);
+    latest_attempt.checked_sub(1).filter(|attempt| *attempt > 0).ok_or_else(no_such_attempt)
 }
 
-/// The ranks that tell most of a gang.
+/// The ranks whose logs are shown if the user selects none.
 #[derive(Debug, Default)]
 pub(super) struct RelevantRanks {
-    /// Of a large one the first, and the one that failed first. Empty: all.
+    /// For a large gang, rank 0 and the rank that failed first. Empty means all ranks.
     pub(super) ranks: Vec<u32>,
-    /// What people are told if those are not all.
+    /// The note for the user if some ranks are omitted.
     pub(super) note: Option<String>,
 }
 
-/// Looks which ranks tell most of the last attempt.
+/// Chooses the ranks to show by default, from the size and the failure of the latest attempt.
 pub(super) async fn relevant_ranks(
     session: &Session,
     job_id: u64,
@@ -226,43 +259,48 @@ pub(super) async fn relevant_ranks(
     let page = Some(v1::Page { size: 1, ..v1::Page::default() });
     let request = v1::AttemptsRequest { job_id, tasks, page };
     let attempts = session.client.attempts(request).await?.attempts;
-    let count = attempts
+    let rank_count = attempts
         .first()
-        .map_or(0, |attempt| attempt.shares.iter().map(|share| share.ranks).sum::<u32>());
-    if count <= ALL_RANKS_MAX {
+        .map_or(0, |attempt| attempt.shares.iter().map(|assignment| assignment.ranks).sum::<u32>());
+    if rank_count <= ALL_RANKS_MAX {
         return Ok(RelevantRanks::default());
     }
     let ranks = relevant(first_failed(session, job_id, task_index).await?);
-    let shown: Vec<String> = ranks.iter().map(u32::to_string).collect();
-    let (noun, is) = if ranks.len() == 1 { ("rank", "is") } else { ("ranks", "are") };
-    let which = shown.join(" and ");
-    let name = task_index.map_or(job_id.to_string(), |task| format!("'{job_id}[{task}]'"));
-    let note = format!("note: {noun} {which} of {count} {is} shown; yard logs {name} --rank all");
+    let rank_texts: Vec<String> = ranks.iter().map(u32::to_string).collect();
+    let (noun, verb) = if ranks.len() == 1 { ("rank", "is") } else { ("ranks", "are") };
+    let rank_list = rank_texts.join(" and ");
+    let selector = task_index.map_or(job_id.to_string(), |task| format!("'{job_id}[{task}]'"));
+    let note = format!(
+        "note: {noun} {rank_list} of {rank_count} {verb} shown; yard logs {selector} --rank all"
+    );
     Ok(RelevantRanks { ranks, note: Some(note) })
 }
 
-/// The rank that failed first in the last attempt that failed.
+/// Returns the rank that failed first in the latest failed attempt.
 pub(super) async fn first_failed(
     session: &Session,
     job_id: u64,
     task_index: Option<u32>,
 ) -> Result<Option<u32>, Failure> {
-    let answer = session.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
-    Ok(answer.explanation.and_then(|why| why.failure).and_then(|failure| failure.rank))
+    let response = session.client.explain(v1::ExplainRequest { job_id, task_index }).await?;
+    Ok(response
+        .explanation
+        .and_then(|explanation| explanation.failure)
+        .and_then(|failure| failure.rank))
 }
 
-fn relevant(failed: Option<u32>) -> Vec<u32> {
+fn relevant(failed_rank: Option<u32>) -> Vec<u32> {
     let mut ranks = vec![0];
-    ranks.extend(failed.filter(|rank| *rank != 0));
+    ranks.extend(failed_rank.filter(|rank| *rank != 0));
     ranks
 }
 
 fn parse_ranks(list: &str) -> Result<Vec<u32>, Failure> {
     let ranks: Result<Vec<u32>, _> = list.split(',').take(RANKS_MAX + 1).map(str::parse).collect();
-    let bad = || Failure::usage(format!("invalid rank list {list:?}"), "write 0,3 or all");
+    let invalid_list = || Failure::usage(format!("invalid rank list {list:?}"), "write 0,3 or all");
     match ranks {
         Ok(ranks) if ranks.len() <= RANKS_MAX => Ok(ranks),
-        Ok(_) | Err(_) => Err(bad()),
+        Ok(_) | Err(_) => Err(invalid_list()),
     }
 }
 
@@ -280,8 +318,8 @@ mod tests {
     #[test]
     fn ranks_are_a_list_of_numbers() {
         assert_eq!(parse_ranks("0,3").unwrap(), [0, 3]);
-        for bad in ["", "x", "0,", "-1", &vec!["1"; RANKS_MAX + 1].join(",")] {
-            assert_eq!(parse_ranks(bad).unwrap_err().exit, 64, "{bad}");
+        for invalid_list in ["", "x", "0,", "-1", &vec!["1"; RANKS_MAX + 1].join(",")] {
+            assert_eq!(parse_ranks(invalid_list).unwrap_err().exit, exit::USAGE, "{invalid_list}");
         }
     }
 }

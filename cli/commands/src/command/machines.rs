@@ -16,10 +16,14 @@ use yard_proto::v1::{self, MachineState};
 /// Runs a subcommand of `yard machine`.
 pub(crate) async fn machine(session: &Session, command: &MachineCommand) -> Result<u8, Failure> {
     match command {
-        MachineCommand::Ls { pool, all } => {
-            let found =
-                scale::list(&session.client, pool.as_deref().unwrap_or_default(), *all).await?;
-            session.list(&vm::listing(&found.rows, &found.now))?;
+        MachineCommand::Ls { pool, all: includes_deleted } => {
+            let machines = scale::list(
+                &session.client,
+                pool.as_deref().unwrap_or_default(),
+                *includes_deleted,
+            )
+            .await?;
+            session.list(&vm::listing(&machines.rows, &machines.now))?;
         }
         MachineCommand::Show { machine } => {
             let request = v1::GetMachineRequest { machine: machine.clone() };
@@ -31,19 +35,21 @@ pub(crate) async fn machine(session: &Session, command: &MachineCommand) -> Resu
 }
 
 async fn get(session: &Session, name: &str) -> Result<v1::Machine, Failure> {
-    let answer = session.client.machine(v1::GetMachineRequest { machine: name.into() }).await?;
-    Ok(answer.machine.unwrap_or_default())
+    let response = session.client.machine(v1::GetMachineRequest { machine: name.into() }).await?;
+    Ok(response.machine.unwrap_or_default())
 }
 
-/// The machines and unknown VMs to remove. A mistyped name is found before anything is removed.
+/// Resolves the names into machines and, with `--force`, VMs that the cluster has no record of. All
+/// names are resolved first, so that a mistyped one fails the command before anything is removed.
 async fn resolve(
     session: &Session,
     args: &MachineRmArgs,
 ) -> Result<(Vec<v1::Machine>, Vec<UnknownVm>), Failure> {
     let mut machines = Vec::new();
-    let mut unknown = Vec::new();
+    let mut unrecorded_vms = Vec::new();
     for name in &args.machines {
-        let absent = match get(session, name).await {
+        // `Ok` if the machine is already deleted, and `Err` if there is no such machine.
+        let deleted_or_not_found = match get(session, name).await {
             Ok(machine) if machine.state() != MachineState::Deleted => {
                 machines.push(machine);
                 continue;
@@ -55,37 +61,38 @@ async fn resolve(
         if args.force
             && let Some(vm) = unknown_vms::find(session, name).await?
         {
-            unknown.push(vm);
+            unrecorded_vms.push(vm);
             continue;
         }
-        absent?;
+        deleted_or_not_found?;
         say(&format!("{name}: already deleted"));
     }
-    Ok((machines, unknown))
+    Ok((machines, unrecorded_vms))
 }
 
 async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> {
-    let (machines, unknown) = resolve(session, args).await?;
+    let (machines, unrecorded_vms) = resolve(session, args).await?;
     if args.forget {
         return forget(session, &machines, args.yes).await;
     }
-    let mut losses: Vec<String> = machines.iter().filter(|_| args.force).filter_map(loss).collect();
-    losses.extend(unknown.iter().map(|UnknownVm { name, provider }| {
+    let mut loss_warnings: Vec<String> =
+        machines.iter().filter(|_| args.force).filter_map(loss).collect();
+    loss_warnings.extend(unrecorded_vms.iter().map(|UnknownVm { name, provider }| {
         format!(
             "{name}: the cluster has no record of this VM of provider {provider}; all data on it \
              will be lost, even if a copy of this cluster uses it"
         )
     }));
-    if !losses.is_empty() {
-        losses.iter().for_each(|loss| say(loss));
+    if !loss_warnings.is_empty() {
+        loss_warnings.iter().for_each(|warning| say(warning));
         confirm("Delete without draining?", args.yes)?;
     }
-    let running = provisioning::running(args.running);
+    let running_jobs_action = provisioning::running(args.running);
     for machine in &machines {
         let name = &machine.name;
         let request = v1::RemoveMachineRequest {
             machine: name.clone(),
-            running: running.into(),
+            running: running_jobs_action.into(),
             force: args.force,
             ..v1::RemoveMachineRequest::default()
         };
@@ -93,14 +100,15 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
         if args.force || !machine.has_node || machine.state() == MachineState::Deleting {
             say(&format!("{name}: deleting"));
         } else {
-            let fate = scale::fate(&machine.job_ids, running);
-            say(&format!("{name}: draining and saving its outputs and logs; {fate}"));
+            let effect_on_jobs = scale::fate(&machine.job_ids, running_jobs_action);
+            say(&format!("{name}: draining and saving its outputs and logs; {effect_on_jobs}"));
         }
     }
-    for vm in &unknown {
+    for vm in &unrecorded_vms {
         unknown_vms::delete(session, vm).await?;
     }
-    let pools: std::collections::BTreeSet<&str> = machines.iter().map(|it| &*it.pool).collect();
+    let pools: std::collections::BTreeSet<&str> =
+        machines.iter().map(|machine| &*machine.pool).collect();
     for pool in pools {
         note_replacements(session, pool).await?;
     }
@@ -109,7 +117,7 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
         for machine in &machines {
             await_deleted(session, &machine.name, &mut progress).await?;
         }
-        for vm in &unknown {
+        for vm in &unrecorded_vms {
             unknown_vms::await_deleted(session, vm, &mut progress).await?;
         }
     }
@@ -128,29 +136,31 @@ async fn forget(session: &Session, machines: &[v1::Machine], yes: bool) -> Resul
     Ok(())
 }
 
-/// What a forced removal loses; none if the machine has no node, and so neither jobs nor data.
+/// Describes the data and jobs that a forced removal loses. Returns `None` if the machine has no
+/// node, or is already being deleted.
 pub(super) fn loss(machine: &v1::Machine) -> Option<String> {
     if !machine.has_node || machine.state() == MachineState::Deleting {
         return None;
     }
-    let data = match &machine.unsaved {
-        Some(data) => vm::unsaved(data),
+    let lost_data = match &machine.unsaved {
+        Some(unsaved) => vm::unsaved(unsaved),
         None => "outputs and logs that exist only on this machine".into(),
     };
-    let jobs = match machine.job_ids.as_slice() {
+    let jobs_clause = match machine.job_ids.as_slice() {
         [] => String::new(),
         ids => format!(", and {} will be killed without a checkpoint", vm::jobs(ids)),
     };
-    Some(format!("{}: {data} will be lost{jobs}", machine.name))
+    Some(format!("{}: {lost_data} will be lost{jobs_clause}", machine.name))
 }
 
-/// Says if the pool replaces removed machines, or cannot delete them.
+/// Prints a note if the pool will replace the removed machines, and a warning if no provider is
+/// available to delete them.
 async fn note_replacements(session: &Session, name: &str) -> Result<(), Failure> {
     let pool = get_pool(session, name).await?.managed.unwrap_or_default();
     let min = pool.settings.as_ref().map_or(0, |settings| settings.min);
     if min > 0 && scale::staying(&pool) <= min {
-        let least = text::count(min.into(), "machine");
-        say(&format!("note: pool {name} keeps at least {least}, and orders replacements"));
+        let minimum_text = text::count(min.into(), "machine");
+        say(&format!("note: pool {name} keeps at least {minimum_text}, and orders replacements"));
     }
     if let Some((problem, fix)) = managed_pool::no_provider(&pool) {
         say(&format!("warning: {problem}\n  fix: {fix}"));
@@ -177,8 +187,8 @@ async fn await_deleted(
             return Err(Failure::new(exit::REFUSED, problem, fix));
         }
         let error = machine.retrying.as_ref().map(vm::provider_error);
-        let error = error.map(|error| format!("; retrying: {error}")).unwrap_or_default();
+        let retry_suffix = error.map(|error| format!("; retrying: {error}")).unwrap_or_default();
         let state = text::machine_state(machine.state).to_lowercase();
-        progress.pause(format!("{name}: waiting while it is {state}{error}")).await?;
+        progress.pause(format!("{name}: waiting while it is {state}{retry_suffix}")).await?;
     }
 }

@@ -17,42 +17,48 @@ use yard_proto::v1;
 use yard_sdk::metrics::MetricReader;
 use yard_sdk::select::{SelectedJob, resolve_one};
 
+/// The time between two requests for new points with `--follow`.
 const POLL: Duration = Duration::from_millis(250);
+/// The time between two redraws of the charts with `--follow`.
 const REDRAW: Duration = Duration::from_secs(1);
 /// Enough points for every column of a chart to show its extremes.
 const CHART_POINTS: u32 = 2_000;
-/// Points in one JSON or YAML document, which is built in memory.
+/// The most points in a JSON or YAML document, which is built in memory.
 const DOCUMENT_POINTS_MAX: usize = 1_000_000;
+/// The terminal rows that are reserved per chart for text and spacing.
+const CHART_MARGIN_ROWS: usize = 4;
+const CHART_ROWS_MIN: usize = 4;
+const CHART_ROWS_MAX: usize = 12;
+/// The most metric names that the hint for an unknown `--sort` metric lists.
+const HINT_NAMES_MAX: usize = 50;
 
-/// `chosen` is the format that the user asked for.
+/// Runs `yard metrics`. Without a `requested_format`, draws charts on a terminal, and otherwise
+/// prints CSV.
 pub(crate) async fn metrics(
     session: &Session,
     args: &MetricsArgs,
-    chosen: Option<Format>,
+    requested_format: Option<Format>,
 ) -> Result<u8, Failure> {
     let job = resolve_one(session, &args.job).await?;
+    let system_pattern = args.system.then(|| format!("{SYSTEM_PREFIX}*"));
     let filter = v1::ReadMetricsRequest {
-        names: args
-            .names
-            .iter()
-            .cloned()
-            .chain(args.system.then(|| format!("{SYSTEM_PREFIX}*")))
-            .collect(),
+        names: args.names.iter().cloned().chain(system_pattern).collect(),
         attempt: args.attempt.unwrap_or(0),
         rank: args.rank,
         first_step: args.from.unwrap_or(0),
         last_step: args.to,
         ..Default::default()
     };
-    let default = if std::io::stdout().is_terminal() { Format::Table } else { Format::Csv };
-    let names = match chosen.unwrap_or(default) {
+    let default_format = if std::io::stdout().is_terminal() { Format::Table } else { Format::Csv };
+    let printed_names = match requested_format.unwrap_or(default_format) {
         Format::Table | Format::Wide => draw(session, &job, filter, args.follow).await?,
         format => {
             print(MetricReader::new(session, job.clone(), filter), format, args.follow).await?
         }
     };
-    let missing = args.names.iter().find(|name| !name.ends_with('*') && !names.contains(*name));
-    if let Some(name) = missing {
+    let missing_name =
+        args.names.iter().find(|name| !name.ends_with('*') && !printed_names.contains(*name));
+    if let Some(name) = missing_name {
         let message = format!("job {job} has no matching values of {name:?}");
         return Err(Failure::new(
             exit::NOT_FOUND,
@@ -60,14 +66,16 @@ pub(crate) async fn metrics(
             format!("list its metrics: yard metrics {} -o name", job.job),
         ));
     }
-    if names.is_empty() {
+    if printed_names.is_empty() {
         let is_filtered = !job.tasks.is_empty()
             || args.attempt.or(args.rank).is_some()
             || args.from.or(args.to).is_some();
-        let hint = match args.system {
-            true => "a task is sampled once it has run for 5 to 10 seconds",
-            false if is_filtered => "check the selected tasks, attempt, rank and steps",
-            false => "a job reports them with `yard report`, or with the job field `metrics`",
+        let hint = if args.system {
+            "a task is sampled once it has run for 5 to 10 seconds"
+        } else if is_filtered {
+            "check the selected tasks, attempt, rank and steps"
+        } else {
+            "a job reports them with `yard report`, or with the job field `metrics`"
         };
         say(&format!("note: job {job} has no matching metrics; {hint}"));
     }
@@ -83,31 +91,36 @@ async fn draw(
 ) -> Result<BTreeSet<String>, Failure> {
     let filter = v1::ReadMetricsRequest { points_max: CHART_POINTS, ..filter };
     loop {
-        let status = session.client.job(v1::GetJobRequest { job_id: job.job }).await?.job;
+        let job_status = session.client.job(v1::GetJobRequest { job_id: job.job }).await?.job;
         let mut reader = MetricReader::new(session, job.clone(), filter.clone());
-        let mut series = Vec::new();
-        let mut tasks = BTreeSet::new();
-        while tasks.len() <= chart::COLORS.len()
+        let mut all_series = Vec::new();
+        let mut task_indices = BTreeSet::new();
+        // Each task needs its own color, so stop reading once there are more tasks than colors.
+        while task_indices.len() <= chart::COLORS.len()
             && let Some(page) = reader.next_page().await?
         {
-            tasks.extend(page.iter().map(|it| it.task));
-            series.extend(page);
+            task_indices.extend(page.iter().map(|series| series.task));
+            all_series.extend(page);
         }
-        let hidden = tasks.into_iter().nth(chart::COLORS.len());
-        series.retain(|it| hidden.is_none_or(|first| it.task < first));
-        let names: BTreeSet<String> = series.iter().map(|it| it.name.clone()).collect();
+        let first_hidden_task = task_indices.into_iter().nth(chart::COLORS.len());
+        all_series
+            .retain(|series| first_hidden_task.is_none_or(|hidden_task| series.task < hidden_task));
+        let names: BTreeSet<String> = all_series.iter().map(|series| series.name.clone()).collect();
         let screen = terminal::size();
-        let rows = (screen.rows as usize / names.len().max(1)).saturating_sub(4).clamp(4, 12);
-        let charts = chart::render(&series, chart::Size { columns: screen.columns as usize, rows });
+        let rows_per_metric = screen.rows as usize / names.len().max(1);
+        let rows =
+            rows_per_metric.saturating_sub(CHART_MARGIN_ROWS).clamp(CHART_ROWS_MIN, CHART_ROWS_MAX);
+        let charts =
+            chart::render(&all_series, chart::Size { columns: screen.columns as usize, rows });
         put(&format!("{}{charts}", if follow { super::top::CLEAR } else { "" }))?;
-        if let Some(first) = hidden {
+        if let Some(hidden_task) = first_hidden_task {
             say(&format!(
-                "note: tasks from {first} on are not drawn; select some: '{}[{first}]'",
+                "note: tasks from {hidden_task} on are not drawn; select some: '{}[{hidden_task}]'",
                 job.job
             ));
         }
         warn(&reader.warnings);
-        if !follow || status.is_none_or(|job| job.ended.is_some()) {
+        if !follow || job_status.is_none_or(|job| job.ended.is_some()) {
             return Ok(names);
         }
         sleep(REDRAW).await;
@@ -122,13 +135,13 @@ async fn print(
 ) -> Result<BTreeSet<String>, Failure> {
     let is_document = matches!(format, Format::Json | Format::Yaml);
     let format = if is_document && follow { Format::Jsonl } else { format };
-    let mut out = OutputWriter::open()?;
+    let mut writer = OutputWriter::open()?;
     let mut document = view::metrics::points(&[]);
-    let header = if format == Format::Csv { document.render(format) } else { String::new() };
-    out.push(Pipe::Out, header.clone());
+    let csv_header = if format == Format::Csv { document.render(format) } else { String::new() };
+    writer.push(Pipe::Out, csv_header.clone());
     let mut names = BTreeSet::new();
     let mut is_downsampled = false;
-    while !out.is_closed(Pipe::Out) {
+    while !writer.is_closed(Pipe::Out) {
         let Some(page) = reader.next_page().await? else {
             if !follow || reader.is_finished() {
                 break;
@@ -137,14 +150,15 @@ async fn print(
             continue;
         };
         is_downsampled |= page.iter().any(|series| series.downsampled);
-        let new = page.iter().filter(|series| names.insert(series.name.clone()));
-        let new: Vec<String> = new.map(|series| series.name.clone()).collect();
+        let new_series = page.iter().filter(|series| names.insert(series.name.clone()));
+        let new_names: Vec<String> = new_series.map(|series| series.name.clone()).collect();
         match format {
-            Format::Name => out.push(Pipe::Out, view::lines_of(&new)),
+            Format::Name => writer.push(Pipe::Out, view::lines_of(&new_names)),
             Format::Json | Format::Yaml => document.rows.extend(view::metrics::points(&page).rows),
-            _ => out.push(
+            // Each rendered CSV page starts with the header, which was already printed.
+            _ => writer.push(
                 Pipe::Out,
-                view::metrics::points(&page).render(format).split_off(header.len()),
+                view::metrics::points(&page).render(format).split_off(csv_header.len()),
             ),
         }
         if document.rows.len() > DOCUMENT_POINTS_MAX {
@@ -153,7 +167,7 @@ async fn print(
                 "use -o jsonl or -o csv",
             ));
         }
-        out.flush().await?;
+        writer.flush().await?;
     }
     if is_document && !follow {
         put(&document.render(format))?;
@@ -165,44 +179,51 @@ async fn print(
     Ok(names)
 }
 
-/// Prints a table with a column per metric inserted at `at`. `tasks` has an entry per row.
+/// Prints `listing` with a column for each metric, inserted at `insert_index`. `row_metrics` has an
+/// entry for each row. `already_shown` names a metric that `listing` has a column for.
 pub(super) fn print_table(
     session: &Session,
     mut listing: Listing,
-    at: usize,
-    tasks: &[Option<&v1::TaskMetrics>],
-    order: &SortArgs,
+    insert_index: usize,
+    row_metrics: &[Option<&v1::TaskMetrics>],
+    sort_args: &SortArgs,
     already_shown: Option<&str>,
 ) -> Result<(), Failure> {
-    let mut names = view::metrics::names(tasks);
-    let sort = order.sort.as_deref();
-    warn(&view::metrics::warnings(tasks.iter().flatten().copied()));
-    if let Some(name) = sort.filter(|name| !names.contains(name)) {
+    let mut names = view::metrics::names(row_metrics);
+    let sort_metric = sort_args.sort.as_deref();
+    warn(&view::metrics::warnings(row_metrics.iter().flatten().copied()));
+    if let Some(name) = sort_metric.filter(|name| !names.contains(name)) {
         let hint = if names.is_empty() {
             "no metrics were reported so far; leave out --sort".into()
         } else {
-            format!("use one of: {}", names[..names.len().min(50)].join(", "))
+            format!("use one of: {}", names[..names.len().min(HINT_NAMES_MAX)].join(", "))
         };
         return Err(Failure::usage(format!("--sort: no task has the metric {name:?}"), hint));
     }
     names.retain(|name| Some(*name) != already_shown);
-    names.sort_by_key(|name| Some(*name) != sort);
-    let (count, more) = match session.format {
+    // Move the sort metric to the first column.
+    names.sort_by_key(|name| Some(*name) != sort_metric);
+    let (column_count_max, fuller_format) = match session.format {
         Format::Table => (view::metrics::COLUMNS_SHOWN, Some("wide")),
         Format::Wide | Format::Csv => (view::metrics::COLUMNS_MAX, Some("json")),
         Format::Json | Format::Jsonl | Format::Yaml | Format::Name => (0, None),
     };
     view::metrics::add_columns(
         &mut listing,
-        at,
-        &names[..names.len().min(count)],
-        tasks,
+        insert_index,
+        &names[..names.len().min(column_count_max)],
+        row_metrics,
         session.format,
     );
-    sort.into_iter().for_each(|name| view::metrics::sort(&mut listing, tasks, name, order.desc));
+    if let Some(name) = sort_metric {
+        view::metrics::sort(&mut listing, row_metrics, name, sort_args.desc);
+    }
     session.list(&listing)?;
-    if let Some(format) = more.filter(|_| names.len() > count) {
-        say(&format!("note: {count} of {} metrics are shown; -o {format} shows more", names.len()));
+    if let Some(format) = fuller_format.filter(|_| names.len() > column_count_max) {
+        say(&format!(
+            "note: {column_count_max} of {} metrics are shown; -o {format} shows more",
+            names.len()
+        ));
     }
     Ok(())
 }

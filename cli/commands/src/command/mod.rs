@@ -1,4 +1,4 @@
-//! A function for each command.
+//! The implementations of the client commands, and the dispatch from parsed arguments to them.
 
 mod admin;
 mod change;
@@ -66,12 +66,13 @@ use crate::args::{Cli, ClusterCommand, Command, Global, PortalCommand, RunArgs, 
 use crate::failure::Failure;
 use crate::session::Session;
 
-/// What the client commands need from the program that they are part of.
+/// The values that the client commands need from the binary that links them.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
     /// The names that `yard config set` accepts.
     pub settings: &'static [&'static str],
-    /// Checks that an agent can use these credentials for this registry host.
+    /// Checks that an agent can use the credentials (first argument) for the registry host (second
+    /// argument).
     pub check_registry_login: fn(&[u8], &str) -> Result<(), String>,
 }
 
@@ -81,7 +82,7 @@ pub struct Program {
 /// If the command fails, or is one that only the package `yard` implements.
 pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
     let global = cli.global;
-    // What needs no cluster.
+    // These commands need no session, or open their own.
     match &cli.command {
         Command::Login(login) => return local::login(login).await,
         Command::Doctor => return local::doctor(&global).await,
@@ -109,30 +110,31 @@ pub async fn run(cli: Cli, program: Program) -> Result<u8, Failure> {
         Command::Run(RunArgs { submit, pty: true, .. }) => {
             return exec::run_on_terminal(&global, submit).await;
         }
-        // The job first: what is wrong with it can be told wherever it is written.
+        // Prepare the job before connecting, so that errors in the job file are reported even
+        // without a cluster.
         Command::Run(args) => {
             let prepared = submit::prepare(&global, &args.submit).await?;
             let session = Session::open(&global).await?;
-            let code = run::run(&session, args, &prepared).await;
+            let result = run::run(&session, args, &prepared).await;
             session.remember_members();
-            return code;
+            return result;
         }
         Command::Submit(args) => {
             let prepared = submit::prepare(&global, &args.submit).await?;
             let session = Session::open(&global).await?;
-            let code = submit::submit(&session, args, &prepared).await;
+            let result = submit::submit(&session, args, &prepared).await;
             session.remember_members();
-            return code;
+            return result;
         }
         _ => {}
     }
     let session = Session::open(&global).await?;
-    let code = run_on_cluster(&session, &global, &cli.command, program).await;
+    let result = run_on_cluster(&session, &global, &cli.command, program).await;
     session.remember_members();
-    code
+    result
 }
 
-/// Runs a command that asks a cluster.
+/// Runs a command that needs a session with a cluster.
 #[expect(clippy::too_many_lines, reason = "wiring: one arm per command")]
 async fn run_on_cluster(
     session: &Session,
@@ -196,7 +198,7 @@ async fn run_on_cluster(
         Command::User(command) => users::user(session, command).await,
         Command::Service(command) => services::service(session, command).await,
         Command::Cluster(command) => cluster::cluster(session, command).await,
-        // Answered above.
+        // `run` has already handled these.
         Command::Run(_)
         | Command::Submit(_)
         | Command::Login(_)
@@ -214,6 +216,7 @@ async fn run_on_cluster(
     }
 }
 
+/// Returns the error for a command that only the full program, the package `yard`, implements.
 fn needs_linux() -> Failure {
     Failure::usage("this program has only the client commands", "run this command on Linux")
 }

@@ -1,29 +1,31 @@
-//! Amounts of money, as people write them.
+//! Parses amounts of money from the command line.
 
-/// Why a text is no amount.
+/// Why a text is not a valid amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Error {
-    /// It has a comma, which separates thousands in some countries and decimals in others.
+    /// The amount has a comma, which separates thousands in some countries and decimals in others.
     Comma,
     Malformed,
-    /// It has more than six decimal places.
+    /// The amount has more than six decimal places.
     TooPrecise,
     TooLarge,
 }
 
 /// Parses an amount such as `3.06`, `$3.06` or `3.06 EUR` into millionths.
 pub(super) fn micros(amount: &str) -> Result<u64, Error> {
-    let is_currency = |c: char| "$€£¥₹ ".contains(c) || c.is_ascii_uppercase();
-    let has_code_or_none = [0, 3].contains(&amount.matches(char::is_uppercase).count());
-    let number = if has_code_or_none { amount.trim_matches(is_currency) } else { amount };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    if !is_digits(whole) || !is_digits(fraction) {
+    let is_currency_char = |c: char| "$€£¥₹ ".contains(c) || c.is_ascii_uppercase();
+    // A currency code such as `EUR` has exactly three uppercase letters. Any other number of them,
+    // as in `5K`, must not be stripped.
+    let can_strip_currency = [0, 3].contains(&amount.matches(char::is_uppercase).count());
+    let number = if can_strip_currency { amount.trim_matches(is_currency_char) } else { amount };
+    let (integer_part, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_digits(integer_part) || !is_digits(fraction) {
         return Err(if number.contains(',') { Error::Comma } else { Error::Malformed });
     }
     let fraction = fraction.trim_end_matches('0');
     if fraction.len() > 6 {
         return Err(Error::TooPrecise);
     }
-    format!("{whole}{fraction:0<6}").parse().map_err(|_| Error::TooLarge)
+    format!("{integer_part}{fraction:0<6}").parse().map_err(|_| Error::TooLarge)
 }

@@ -1,4 +1,4 @@
-//! Volumes of workspaces.
+//! `yard mount`: the named volumes of workspaces.
 
 use super::references;
 use crate::args::{MountArgs, MountCommand};
@@ -11,7 +11,7 @@ use yard_proto::v1;
 use yard_proto::v1::get_references_request::Target;
 use yard_sdk::pages::Rows;
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard mount`.
 pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u8, Failure> {
     let (MountCommand::Ls { workspace }
     | MountCommand::Show { workspace, .. }
@@ -26,7 +26,7 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
         }
         MountCommand::Show { volume, .. } => {
             let mut volumes = all(session, workspace).await?;
-            volumes.retain(|one| one.name == *volume);
+            volumes.retain(|candidate| candidate.name == *volume);
             if volumes.is_empty() {
                 let message = format!("workspace {workspace} has no volume {volume}");
                 let hint = "list the volumes: yard mount ls";
@@ -58,9 +58,9 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
             session.client.set_volume(request).await?;
             say(&format!("volume {} updated; the change applies to new attempts", args.volume));
             let volumes = all(session, workspace).await.unwrap_or_default();
-            let volume = volumes.iter().find(|one| one.name == args.volume);
-            if let Some(users) = volume.and_then(view::volume::users) {
-                say(&format!("note: running mounts keep their settings and their key: {users}"));
+            let volume = volumes.iter().find(|candidate| candidate.name == args.volume);
+            if let Some(used_by) = volume.and_then(view::volume::users) {
+                say(&format!("note: running mounts keep their settings and their key: {used_by}"));
             }
         }
         MountCommand::Rm { volumes, .. } => {
@@ -79,11 +79,12 @@ pub(crate) async fn mount(session: &Session, command: &MountCommand) -> Result<u
     Ok(0)
 }
 
-/// Warns that running jobs have mounted volumes with the previous value of a secret.
+/// Prints a note for each volume that running jobs have mounted with the previous value of
+/// `secret`.
 pub(super) async fn warn_of_rotation(session: &Session, workspace: &str, secret: &str) {
     match rotation_notes(session, workspace, secret).await {
         Ok(notes) => notes.iter().for_each(|note| say(note)),
-        // The secret is set, so the command has succeeded.
+        // The secret is already set, so this failure must not fail the command.
         Err(_) => say("note: cannot check whether running jobs use it for a volume: yard mount ls"),
     }
 }
@@ -95,11 +96,12 @@ async fn rotation_notes(
 ) -> Result<Vec<String>, Failure> {
     let volumes = all(session, workspace).await?;
     let notes = view::volume::rotation_notes(&volumes, &[], secret);
-    // Most secrets belong to no mounted volume, and the list of nodes may be long.
+    // Skip listing the nodes, which may be many: most secrets belong to no mounted volume.
     if notes.is_empty() {
         return Ok(notes);
     }
-    let nodes = super::nodes::all(&session.client, "").await;
+    let any_pool = "";
+    let nodes = super::nodes::all(&session.client, any_pool).await;
     Ok(nodes.map_or(notes, |nodes| view::volume::rotation_notes(&volumes, &nodes, secret)))
 }
 
@@ -107,14 +109,14 @@ async fn all(session: &Session, workspace: &str) -> Result<Vec<v1::Volume>, Fail
     let Rows { rows: volumes, .. } = all_pages(|page| async move {
         let workspace = workspace.to_string();
         let request = v1::ListVolumesRequest { page: Some(page), workspace };
-        let answer = session.client.volumes(request).await?;
-        Ok((answer.volumes, answer.page))
+        let response = session.client.volumes(request).await?;
+        Ok((response.volumes, response.page))
     })
     .await?;
     Ok(volumes)
 }
 
-/// What the flags describe, in JSON.
+/// Returns the volume's definition as JSON.
 fn definition(args: &MountArgs) -> Result<String, Failure> {
     let mut options = Map::new();
     for option in &args.option {
@@ -123,16 +125,16 @@ fn definition(args: &MountArgs) -> Result<String, Failure> {
         };
         options.insert(name.into(), Value::String(value.into()));
     }
-    let mut whole = json!({
+    let mut fields = json!({
         "kind": args.kind,
         "source": args.source,
         "options": options,
         "secret": args.secret,
         "read_only": args.read_only,
     });
-    // Earlier coordinators do not know it.
+    // Older coordinators do not know this field, so send it only if it is set.
     if args.public {
-        whole["public"] = json!(true);
+        fields["public"] = json!(true);
     }
-    Ok(whole.to_string())
+    Ok(fields.to_string())
 }

@@ -1,4 +1,4 @@
-//! Nodes of the cluster.
+//! `yard node`.
 
 use super::{drain, file_servers, setup};
 use crate::args::NodeCommand;
@@ -12,7 +12,7 @@ use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard node`.
 pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8, Failure> {
     match command {
         NodeCommand::Ls { pool } => ls(session, pool.as_deref()).await?,
@@ -30,9 +30,9 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
         }
         NodeCommand::Logs { node, previous } => setup::log(session, node, *previous).await?,
         NodeCommand::ConfirmDead { nodes, yes } => {
-            let what = "If one of these nodes is still running, two attempts of a job may run \
+            let question = "If one of these nodes is still running, two attempts of a job may run \
                  concurrently. Are they powered off:";
-            confirm(&format!("{what} {}?", nodes.join(", ")), *yes)?;
+            confirm(&format!("{question} {}?", nodes.join(", ")), *yes)?;
             for node in nodes {
                 let request = v1::ConfirmDeadRequest { node: node.clone(), ..Default::default() };
                 session.client.confirm_dead(request).await?;
@@ -50,29 +50,29 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
                 life_ms: life.ms(),
                 ..v1::CreateJoinTokenRequest::default()
             };
-            let answer = session.client.join_token(request).await?;
-            super::users::print_token(session, answer.token, answer.expires_wall_ms)?;
+            let response = session.client.join_token(request).await?;
+            super::users::print_token(session, response.token, response.expires_wall_ms)?;
         }
     }
     Ok(0)
 }
 
 async fn remove(session: &Session, node: &str, yes: bool) -> Result<(), Failure> {
-    let served = file_servers::of_node(session, node).await;
-    if let Some(files) = only_copies(session, node).await {
+    let served_volumes = file_servers::of_node(session, node).await;
+    if let Some(summary) = only_copies(session, node).await {
         say(&format!(
-            "warning: {files}. The cluster cannot read them once the node is removed; they stay \
+            "warning: {summary}. The cluster cannot read them once the node is removed; they stay \
              in logs/JOB/ in the agent's data directory"
         ));
-        // Scripts are not asked: they have always removed nodes without --yes.
+        // Ask only on a terminal, so that existing scripts can still remove nodes without `--yes`.
         let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
         confirm(&format!("Remove {node}?"), yes || !is_interactive)?;
     }
     let request = v1::RemoveNodeRequest { node: node.into(), ..Default::default() };
     session.client.remove_node(request).await?;
     say(&format!("{node}: removed"));
-    if !served.is_empty() {
-        let names = served.join(", ");
+    if !served_volumes.is_empty() {
+        let names = served_volumes.join(", ");
         say(&format!(
             "note: the node served {names}, which jobs can no longer mount. To restore them, join \
              a machine with the same disk as {node}"
@@ -81,7 +81,8 @@ async fn remove(session: &Session, node: &str, yes: bool) -> Result<(), Failure>
     Ok(())
 }
 
-/// Describes the outputs and logs that only a node has. None: there are none, or that is not known.
+/// Describes the outputs and logs whose only copy is on this node. Returns `None` if there are
+/// none, or if the check fails.
 pub(super) async fn only_copies(session: &Session, node: &str) -> Option<String> {
     let request = v1::ReplicationStatusRequest { node: node.into() };
     match session.client.replication_status(request).await {
@@ -100,7 +101,7 @@ async fn ls(session: &Session, pool: Option<&str>) -> Result<(), Failure> {
     session.list(&view::node::listing(&nodes))
 }
 
-/// All nodes of a pool, or of all pools.
+/// Returns all nodes of a pool, or of all pools if `pool` is empty.
 pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Failure> {
     let Rows { rows: nodes, .. } = all_pages(|page| async move {
         let request = v1::ListNodesRequest {
@@ -108,16 +109,16 @@ pub(super) async fn all(client: &Client, pool: &str) -> Result<Vec<v1::Node>, Fa
             pool: pool.to_string(),
             ..v1::ListNodesRequest::default()
         };
-        let answer = client.nodes(request).await?;
-        warn(&answer.warnings);
-        Ok((answer.nodes, answer.page))
+        let response = client.nodes(request).await?;
+        warn(&response.warnings);
+        Ok((response.nodes, response.page))
     })
     .await?;
     Ok(nodes)
 }
 
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
-    let answer = session.client.node(v1::GetNodeRequest { node: name.to_string() }).await?;
-    warn(&answer.warnings);
-    session.show(&view::node::details(answer))
+    let response = session.client.node(v1::GetNodeRequest { node: name.to_string() }).await?;
+    warn(&response.warnings);
+    session.show(&view::node::details(response))
 }

@@ -17,11 +17,17 @@ use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 use yard_proto::v1::{self, exec_output};
 
+/// The job label that marks a job as a notebook.
 const LABEL: &str = "yard-notebook";
+/// How long to wait for JupyterLab to listen on its port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Reading Jupyter's server info file stops after this many bytes.
 const INFO_BYTES_MAX: usize = 64 * 1024;
+/// How long to wait for the job to finish after the connection has failed.
+const JOB_END_GRACE: Duration = Duration::from_secs(3);
 
-/// Jupyter logs only a token that it has generated itself. It finds a free port.
+/// The job's command, which starts JupyterLab on a free port. The script generates the token,
+/// because Jupyter would log a token that it generated itself.
 const SERVE: &str = r#"command -v jupyter-lab >/dev/null || {
   echo "jupyter-lab is not installed: list jupyterlab in the file of --python, or use --image" >&2
   exit 127
@@ -30,11 +36,13 @@ JUPYTER_TOKEN=$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n')
 export JUPYTER_TOKEN JUPYTER_RUNTIME_DIR="$YARD_JOB_TEMP/jupyter"
 [ ${#JUPYTER_TOKEN} = 48 ] && exec jupyter-lab --no-browser --ip=127.0.0.1 --allow-root"#;
 
-/// Prints the port and the token once the server has written them.
+/// Waits for Jupyter's server info file, which has the port and the token, and prints it.
 const READ_INFO: &str = r#"until grep -qs '}' "$YARD_JOB_TEMP"/jupyter/jpserver-*.json
 do sleep 1; done
 set -- "$YARD_JOB_TEMP"/jupyter/jpserver-*.json; cat "$1""#;
 
+/// Runs `yard notebook`: submits a notebook job unless one is named, and forwards a local port to
+/// it.
 pub(super) async fn notebook(
     session: &Session,
     global: &Global,
@@ -46,33 +54,36 @@ pub(super) async fn notebook(
         Some(job) => job.clone(),
         None => start(session, global, args).await?.to_string(),
     };
-    let place = place(session, &job, 0, None).await?;
+    let rank = 0;
+    let target = place(session, &job, rank, None).await?;
     let mut interrupts = run::interrupts()?;
-    let (job_id, request) = (place.job_id, v1::GetJobRequest { job_id: place.job_id });
+    let job_id = target.job_id;
+    let request = v1::GetJobRequest { job_id };
     let spec: Value = session.client.job(request).await?.spec.parse().unwrap_or_default();
     if spec["labels"][LABEL].is_null() {
         let message = format!("job {job_id} was not started by yard notebook");
         return Err(Failure::usage(message, format!("yard forward {job_id} PORT")));
     }
-    let handle = session.job(&job_id.to_string()).await?;
+    let job_handle = session.job(&job_id.to_string()).await?;
     let serve = async {
-        let outcome = connect(session, place, listener, !args.no_browser).await;
-        // Usually the job is ending, which explains more.
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        let outcome = connect(session, target, listener, !args.no_browser).await;
+        // A failed connection usually means that the job is finishing. Give the other branch of the
+        // `select!` time to report that, since it explains more.
+        tokio::time::sleep(JOB_END_GRACE).await;
         outcome
     };
     let outcome = tokio::select! {
         outcome = serve => outcome,
         _ = interrupts.recv() => Ok(0),
-        Ok(ended) = handle.wait() => {
-            say(handle.why().await?.trim_end());
-            if ended.state() == v1::JobState::Succeeded {
+        Ok(finished_job) = job_handle.wait() => {
+            say(job_handle.why().await?.trim_end());
+            if finished_job.state() == v1::JobState::Succeeded {
                 say(&format!(
                     "JupyterLab was shut down or reached its idle limit; see yard logs {job_id}"
                 ));
             }
             super::output_report::warn(session, job_id).await?;
-            return Ok(crate::outcome::exit_code(&ended));
+            return Ok(crate::outcome::exit_code(&finished_job));
         }
     };
     say(&format!(
@@ -81,86 +92,94 @@ pub(super) async fn notebook(
     outcome
 }
 
+/// Submits the notebook job, and returns its id.
 async fn start(session: &Session, global: &Global, args: &NotebookArgs) -> Result<u64, Failure> {
     let mut fields = args.fields.clone();
     fields.name.get_or_insert_with(|| "notebook".into());
     fields.launch.get_or_insert_with(|| "custom".into());
     let set = [&args.set[..], &[format!("labels.{LABEL}=jupyterlab")]].concat();
-    let idle = IdlePolicy::choose(args.idle_limit, &possible_pools(session, args).await?);
-    let mut words = vec!["/bin/sh".to_string(), "-c".to_string()];
-    match &idle {
-        Some(idle) => {
-            words.push(format!("{}{SERVE}", notebook_idle::INSTALL));
-            words.extend(idle.arguments());
+    let idle_policy = IdlePolicy::choose(args.idle_limit, &possible_pools(session, args).await?);
+    let mut command = vec!["/bin/sh".to_string(), "-c".to_string()];
+    match &idle_policy {
+        Some(idle_policy) => {
+            command.push(format!("{}{SERVE}", notebook_idle::INSTALL));
+            command.extend(idle_policy.arguments());
         }
-        None => words.push(SERVE.into()),
+        None => command.push(SERVE.into()),
     }
-    let prepared =
-        submit::prepare(global, &SubmissionArgs { words, set, fields, ..Default::default() })
-            .await?;
-    let job = yard_sdk::submit::send(session, &prepared, false).await?.job_id;
-    say(&format!("job {job} ({}) is submitted", prepared.spec.name()));
-    if let Some(idle) = idle {
-        say(&idle.describe());
+    let prepared = submit::prepare(
+        global,
+        &SubmissionArgs { words: command, set, fields, ..Default::default() },
+    )
+    .await?;
+    let is_strict = false;
+    let job_id = yard_sdk::submit::send(session, &prepared, is_strict).await?.job_id;
+    say(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
+    if let Some(idle_policy) = idle_policy {
+        say(&idle_policy.describe());
     }
     if prepared.spec.code.is_some() || prepared.spec.container().is_some() {
         say(&format!(
             "note: notebooks are saved on the node; save them on a volume, or download them after \
-             the job has finished: yard files get {job}:workdir"
+             the job has finished: yard files get {job_id}:workdir"
         ));
     }
-    Ok(job)
+    Ok(job_id)
 }
 
-/// The pool of `--pool`, or else all pools.
+/// Returns the pools in which the job may run: the pool of `--pool`, or else all pools.
 async fn possible_pools(session: &Session, args: &NotebookArgs) -> Result<Vec<v1::Pool>, Failure> {
     let mut pools = pools::all(&session.client).await?;
     pools.retain(|pool| args.fields.pool.as_ref().is_none_or(|name| *name == pool.name));
     Ok(pools)
 }
 
+/// Waits for JupyterLab, prints its local URL, and forwards connections until forwarding fails.
 async fn connect(
     session: &Session,
-    place: v1::RankPlace,
+    target: v1::RankPlace,
     listener: TcpListener,
-    opens_browser: bool,
+    should_open_browser: bool,
 ) -> Result<u8, Failure> {
-    until_it_runs(session, place.job_id).await?;
-    let info = read_info(session, place).await?;
-    let token =
-        info["token"].as_str().filter(|it| it.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-    let port = info["port"].as_u64().and_then(|port| u32::try_from(port).ok());
+    until_it_runs(session, target.job_id).await?;
+    let server_info = read_info(session, target).await?;
+    let token = server_info["token"]
+        .as_str()
+        .filter(|token| token.bytes().all(|byte| byte.is_ascii_alphanumeric()));
+    let port = server_info["port"].as_u64().and_then(|port| u32::try_from(port).ok());
     let Some((port, token)) = port.zip(token) else {
-        let hint = format!("yard logs {}", place.job_id);
+        let hint = format!("yard logs {}", target.job_id);
         return Err(Failure::new(exit::REFUSED, "cannot read Jupyter's port and token", hint));
     };
-    let start = v1::ForwardStart { place: Some(place), port, ..Default::default() };
+    let start = v1::ForwardStart { place: Some(target), port, ..Default::default() };
     let node = wait_for_port(&session.client, start, PORT_TIMEOUT).await?;
     let address = listener.local_addr().map_err(|error| Failure::local(&error, ""))?;
     let url = format!("http://{address}/lab?token={token}");
     say(&format!("JupyterLab runs on {node}; Ctrl-C disconnects"));
     put(&format!("{url}\n"))?;
-    // Without a browser, the user has the printed URL.
-    let _page = opens_browser.then(|| open(&url));
+    // If no browser opens, the user can still use the printed URL.
+    let _redirect_page = should_open_browser.then(|| open(&url));
     Err(listen(session.client.clone(), start, listener).await)
 }
 
-async fn read_info(session: &Session, place: v1::RankPlace) -> Result<Value, Failure> {
-    let words = ["/bin/sh", "-c", READ_INFO].map(String::from).into();
+/// Reads Jupyter's server info file through an exec session. Returns JSON `null` if it is invalid.
+async fn read_info(session: &Session, target: v1::RankPlace) -> Result<Value, Failure> {
+    let command = ["/bin/sh", "-c", READ_INFO].map(String::from).into();
     let mut exec = session
         .client
-        .exec(v1::ExecStart { place: Some(place), words, ..Default::default() })
+        .exec(v1::ExecStart { place: Some(target), words: command, ..Default::default() })
         .await?;
-    let mut info = Vec::new();
-    while let Some(what) = exec.next().await?.filter(|_| info.len() < INFO_BYTES_MAX) {
-        if let exec_output::What::Stdout(bytes) = what {
-            info.extend(bytes);
+    let mut stdout = Vec::new();
+    while let Some(output) = exec.next().await?.filter(|_| stdout.len() < INFO_BYTES_MAX) {
+        if let exec_output::What::Stdout(bytes) = output {
+            stdout.extend(bytes);
         }
     }
-    Ok(serde_json::from_slice(&info).unwrap_or_default())
+    Ok(serde_json::from_slice(&stdout).unwrap_or_default())
 }
 
-/// Opens a private page that redirects to the URL.
+/// Opens the URL in a browser, through a private temporary page that redirects to it. This keeps
+/// the URL's token out of the argument list. Dropping the result deletes the page.
 pub(super) fn open(url: &str) -> io::Result<NamedTempFile> {
     let mut page = NamedTempFile::with_suffix(".html")?;
     write!(page, "<meta http-equiv=\"refresh\" content=\"0;url={url}\">")?;

@@ -6,10 +6,11 @@ use crate::args::IdleLimit;
 use yard_common::spec::time::DurationMs;
 use yard_proto::v1;
 
-/// The limit in managed pools, unless `--idle-limit` sets another.
+/// The idle limit in managed pools, unless `--idle-limit` sets another.
 const DEFAULT_MS: u64 = 3_600_000;
 
-/// Installs the configuration file if the limit applies. It takes [`IdlePolicy::arguments`].
+/// A shell script that installs `notebook_idle.py` as Jupyter's configuration file, if the limit
+/// applies on this node. Its arguments come from [`IdlePolicy::arguments`].
 pub(super) const INSTALL: &str = r#"if [ "$2" = all ] || [ -n "$YARD_MANAGED_NODE" ]; then
   config="$YARD_JOB_TEMP/jupyter-config"
   mkdir -p "$config" && printf %s "$3" >"$config/jupyter_server_config.py" || exit
@@ -22,12 +23,14 @@ fi
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct IdlePolicy {
     limit: DurationMs,
-    /// Whether the job may also run on a node that was installed by hand, where it has no limit.
+    /// Whether the limit applies only on the nodes of managed pools. This is the case for the
+    /// default limit if the job could also run on a manually installed node.
     is_conditional: bool,
 }
 
 impl IdlePolicy {
-    /// `pools` are those in which the job may run. None: it has no limit.
+    /// Chooses the policy from `--idle-limit` and the pools in which the job may run. Returns
+    /// `None` if the notebook has no idle limit.
     pub(super) fn choose(flag: Option<IdleLimit>, pools: &[v1::Pool]) -> Option<IdlePolicy> {
         match flag {
             Some(IdleLimit(limit)) => Some(IdlePolicy { limit: limit?, is_conditional: false }),
@@ -39,18 +42,19 @@ impl IdlePolicy {
         }
     }
 
-    /// The arguments of [`INSTALL`], from `$0` on.
+    /// Returns the arguments of [`INSTALL`]: `$0`, the limit in seconds, the nodes on which it
+    /// applies, and the configuration file's content.
     pub(super) fn arguments(&self) -> [String; 4] {
         let seconds = (self.limit.ms() / 1_000).to_string();
-        let nodes = if self.is_conditional { "managed" } else { "all" };
-        ["notebook", &seconds, nodes, include_str!("notebook_idle.py")].map(String::from)
+        let node_scope = if self.is_conditional { "managed" } else { "all" };
+        ["notebook", &seconds, node_scope, include_str!("notebook_idle.py")].map(String::from)
     }
 
-    /// The line for the user.
+    /// Returns the message that explains the limit to the user.
     pub(super) fn describe(&self) -> String {
-        let place = if self.is_conditional { "in a managed pool, " } else { "" };
+        let scope_prefix = if self.is_conditional { "in a managed pool, " } else { "" };
         format!(
-            "idle limit: {place}the notebook stops after {} without running code or an open \
+            "idle limit: {scope_prefix}the notebook stops after {} without running code or an open \
              browser tab; change that with --idle-limit DURATION, or --idle-limit none",
             self.limit
         )
@@ -61,26 +65,31 @@ impl IdlePolicy {
 mod tests {
     use super::*;
 
-    /// The seconds and the nodes that the job receives, with a pool for each flag in `managed`.
-    fn policy(flag: Option<&str>, managed: &[bool]) -> Option<String> {
+    /// Returns the script's arguments for the seconds and the node scope, joined by a space.
+    /// `pool_is_managed` has one entry for each pool of the cluster.
+    fn policy(flag: Option<&str>, pool_is_managed: &[bool]) -> Option<String> {
         let flag = flag.map(|text| text.parse().unwrap());
         let pool = |is_managed: &bool| v1::Pool {
             managed: is_managed.then(Default::default),
             nodes: 1,
             ..v1::Pool::default()
         };
-        let pools: Vec<v1::Pool> = managed.iter().map(pool).collect();
-        Some(IdlePolicy::choose(flag, &pools)?.arguments()[1..3].join(" "))
+        let pools: Vec<v1::Pool> = pool_is_managed.iter().map(pool).collect();
+        let [_, seconds, node_scope, _] = IdlePolicy::choose(flag, &pools)?.arguments();
+        Some(format!("{seconds} {node_scope}"))
     }
+
+    const MANAGED: bool = true;
+    const UNMANAGED: bool = false;
 
     #[test]
     fn the_default_applies_only_in_managed_pools_and_the_flag_everywhere() {
-        assert_eq!(policy(None, &[false]), None);
-        assert_eq!(policy(None, &[true]).unwrap(), "3600 all");
-        assert_eq!(policy(None, &[false, true]).unwrap(), "3600 managed");
-        assert_eq!(policy(Some("90m"), &[false]).unwrap(), "5400 all");
-        for off in ["none", "Off", "0", "0s"] {
-            assert_eq!(policy(Some(off), &[true]), None, "{off}");
+        assert_eq!(policy(None, &[UNMANAGED]), None);
+        assert_eq!(policy(None, &[MANAGED]).unwrap(), "3600 all");
+        assert_eq!(policy(None, &[UNMANAGED, MANAGED]).unwrap(), "3600 managed");
+        assert_eq!(policy(Some("90m"), &[UNMANAGED]).unwrap(), "5400 all");
+        for no_limit_value in ["none", "Off", "0", "0s"] {
+            assert_eq!(policy(Some(no_limit_value), &[MANAGED]), None, "{no_limit_value}");
         }
         assert!("4s".parse::<IdleLimit>().unwrap_err().contains("minimum is 5s"));
     }

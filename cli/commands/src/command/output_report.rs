@@ -1,4 +1,4 @@
-//! Asks the cluster which outputs and undeclared files a job has, for `run` and `wait`.
+//! Fetches and prints the warnings about a finished job's outputs and undeclared files.
 
 use super::run::interrupts;
 use crate::failure::Failure;
@@ -10,10 +10,10 @@ use yard_common::spec::JobSpec;
 use yard_present::view;
 use yard_proto::v1;
 
-/// How long `run` waits for nodes that are still collecting the files of an ended job.
+/// How long to wait for nodes that are still collecting the files of a finished job.
 const RUN_WAIT: Duration = Duration::from_secs(10);
 
-/// Prints warnings about the files of a job that has ended. They do not change the exit code.
+/// Prints the warnings about the files of a finished job. They do not change the exit code.
 pub(super) async fn warn(session: &Session, job_id: u64) -> Result<(), Failure> {
     let mut interrupts = interrupts()?;
     let text = tokio::select! {
@@ -27,11 +27,11 @@ pub(super) async fn warn(session: &Session, job_id: u64) -> Result<(), Failure> 
     Ok(())
 }
 
-/// The text of those warnings; none if the job cannot be read.
+/// Returns the text of the warnings about a job's files, or `None` if the job cannot be fetched.
 pub(super) async fn warnings(session: &Session, job_id: u64) -> Option<String> {
-    let answer = session.client.job(v1::GetJobRequest { job_id }).await.ok()?;
-    let job = answer.job?;
-    let found = yard_sdk::inspect::outputs(session, &job, &answer.spec, RUN_WAIT).await;
-    let spec = JobSpec::from_json(&answer.spec);
-    Some(spec.map_or(String::new(), |spec| view::output_warnings::render(&job, &spec, &found)))
+    let response = session.client.job(v1::GetJobRequest { job_id }).await.ok()?;
+    let job = response.job?;
+    let outputs = yard_sdk::inspect::outputs(session, &job, &response.spec, RUN_WAIT).await;
+    let spec = JobSpec::from_json(&response.spec);
+    Some(spec.map_or(String::new(), |spec| view::output_warnings::render(&job, &spec, &outputs)))
 }

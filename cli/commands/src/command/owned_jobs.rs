@@ -1,4 +1,4 @@
-//! The unfinished jobs of a user whose access has changed.
+//! Holds and reports the unfinished jobs of a user whose access has changed.
 
 use crate::failure::{Failure, exit};
 use crate::input::ASK_ABOVE;
@@ -12,20 +12,21 @@ use yard_proto::v1::{self, JobState};
 /// The states of jobs that have a task on a node.
 const RUNNING: [JobState; 3] = [JobState::Preparing, JobState::Running, JobState::Stopping];
 
-/// Reports the jobs that the owner can no longer submit with `grants`, and how to stop them.
-/// Coordinators hold these jobs from feature level 12 on; below it, this function does.
+/// Holds the unfinished jobs in workspaces where `grants` no longer let `owner` submit jobs, and
+/// prints how to cancel them. From feature level 12 on, the coordinators have already held them.
 pub(super) async fn hold_and_report(
     session: &Session,
     owner: &str,
     grants: &[v1::Grant],
 ) -> Result<(), Failure> {
+    // The empty workspace name selects the cluster-wide role.
     if role_in(grants, "") >= v1::Role::User {
         return Ok(());
     }
     let mut jobs = match unfinished(session, owner).await {
-        // Admins may remove their own access.
+        // Listing is denied if an administrator has just removed their own access.
         Err(failure) if failure.exit == exit::DENIED => return Ok(()),
-        jobs => jobs?,
+        result => result?,
     };
     jobs.retain(|job| role_in(grants, &job.workspace) < v1::Role::User);
     for job in jobs.iter().filter(|job| job.held.is_none()) {
@@ -39,21 +40,21 @@ pub(super) async fn hold_and_report(
     Ok(())
 }
 
-/// Notes that an enabled user's jobs are still held.
+/// Prints a note if a user who was enabled again still has held jobs.
 pub(super) async fn note_held(session: &Session, owner: &str) {
     let jobs = unfinished(session, owner).await.unwrap_or_default();
-    let held: Vec<&v1::Job> = jobs.iter().filter(|job| job.held.is_some()).collect();
-    if !held.is_empty() {
-        say(&format!("note: still held: {}; `yard release JOB` releases one", summary(&held)));
+    let held_jobs: Vec<&v1::Job> = jobs.iter().filter(|job| job.held.is_some()).collect();
+    if !held_jobs.is_empty() {
+        say(&format!("note: still held: {}; `yard release JOB` releases one", summary(&held_jobs)));
     }
 }
 
-/// Notes that revoking a user's credentials does not stop their jobs.
+/// Prints a note that revoking a user's credentials does not stop their unfinished jobs.
 pub(super) async fn note_unaffected(session: &Session, owner: &str) {
     let jobs = unfinished(session, owner).await.unwrap_or_default();
     if !jobs.is_empty() {
-        let jobs = summary(&jobs.iter().collect::<Vec<_>>());
-        say(&format!("note: not affected: {jobs}; `yard user disable {owner}` holds them"));
+        let job_list = summary(&jobs.iter().collect::<Vec<_>>());
+        say(&format!("note: not affected: {job_list}; `yard user disable {owner}` holds them"));
     }
 }
 
@@ -63,13 +64,14 @@ async fn unfinished(session: &Session, owner: &str) -> Result<Vec<v1::Job>, Fail
     let jobs = all_pages(|page| {
         let request = v1::ListJobsRequest { page: Some(page), ..request.clone() };
         async move {
-            let answer = session.client.jobs(request).await?;
-            Ok((answer.jobs, answer.page))
+            let response = session.client.jobs(request).await?;
+            Ok((response.jobs, response.page))
         }
     });
     Ok(jobs.await?.rows)
 }
 
+/// Returns lines that list the queued and the running jobs, each with a command to cancel them.
 fn report(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
     let (running, queued): (Vec<&v1::Job>, Vec<&v1::Job>) =
         jobs.iter().partition(|job| RUNNING.contains(&job.state()));
@@ -89,27 +91,28 @@ fn report(owner: &str, jobs: &[v1::Job]) -> Vec<String> {
     lines
 }
 
-/// Such as `2 jobs (7, 9)`.
+/// Returns the number of jobs and their ids, such as `2 jobs (7, 9)`.
 fn summary(jobs: &[&v1::Job]) -> String {
     let count = text::count(jobs.len() as u64, "job");
     format!("{count} ({})", listed(jobs.iter().map(|job| job.id)))
 }
 
-/// A command line that cancels these jobs, which have these states.
+/// Returns a command line that cancels `jobs`. A few jobs are listed by id. Many are selected by
+/// owner, workspace and `states`, the comma-separated states that they are in.
 fn cancel_command(owner: &str, jobs: &[&v1::Job], states: &str) -> String {
     if jobs.len() <= ASK_ABOVE {
         let ids: Vec<String> = jobs.iter().map(|job| job.id.to_string()).collect();
         return format!("yard cancel {}", ids.join(" "));
     }
     let workspaces: BTreeSet<&str> = jobs.iter().map(|job| job.workspace.as_str()).collect();
-    let command = |workspace| {
+    let command_for_workspace = |workspace| {
         format!(
             "yard ls --owner {} --workspace {workspace} --state {states} -o name | xargs -r -n \
              1000 yard cancel --yes",
             text::quoted(owner)
         )
     };
-    workspaces.into_iter().map(command).collect::<Vec<_>>().join("; ")
+    workspaces.into_iter().map(command_for_workspace).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]
@@ -128,11 +131,14 @@ mod tests {
         let mut jobs: Vec<v1::Job> = (0..12).map(|id| job(id, JobState::Queued)).collect();
         jobs.extend([job(12, JobState::Running), job(13, JobState::Preparing)]);
         let lines = report("ben", &jobs);
+        let [queued, cancel_queued, _running, stop_running] = &lines[..] else {
+            panic!("{lines:?}")
+        };
+        assert!(queued.ends_with("12 jobs (0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more)"), "{lines:?}");
         assert!(
-            lines[0].ends_with("12 jobs (0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more)"),
+            cancel_queued.contains("--owner ben --workspace speech --state queued"),
             "{lines:?}"
         );
-        assert!(lines[1].contains("--owner ben --workspace speech --state queued"), "{lines:?}");
-        assert_eq!(lines[3], "  to stop: yard cancel 12 13");
+        assert_eq!(stop_running, "  to stop: yard cancel 12 13");
     }
 }

@@ -16,18 +16,18 @@ use yard_proto::v1;
 
 /// How long to wait for a connected provider to describe the shapes.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for a provider that is starting to connect.
+/// How long to wait instead if no provider is connected, since one may just be starting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the first node's check of a new default image.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time between two requests for the description.
+/// The time between two requests for the pool during these waits.
 const DESCRIBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// All pools of the cluster.
+/// Returns all pools of the cluster.
 pub(super) async fn all(client: &Client) -> Result<Vec<v1::Pool>, Failure> {
     let pools = all_pages(|page| async move {
-        let answer = client.pools(v1::ListPoolsRequest { page: Some(page) }).await?;
-        Ok((answer.pools, answer.page))
+        let response = client.pools(v1::ListPoolsRequest { page: Some(page) }).await?;
+        Ok((response.pools, response.page))
     });
     Ok(pools.await?.rows)
 }
@@ -78,69 +78,77 @@ pub(crate) async fn pool(session: &Session, command: &PoolCommand) -> Result<u8,
 }
 
 pub(super) async fn get_pool(session: &Session, name: &str) -> Result<v1::Pool, Failure> {
-    let answer = session.client.pool(v1::GetPoolRequest { pool: name.to_string() }).await?;
-    Ok(answer.pool.unwrap_or_default())
+    let response = session.client.pool(v1::GetPoolRequest { pool: name.to_string() }).await?;
+    Ok(response.pool.unwrap_or_default())
 }
 
-/// Replaces the provisioning of a pool that exists.
+/// Replaces the provisioning settings of an existing pool, and orders `initial_count` machines.
 pub(super) async fn configure(
     session: &Session,
     pool: &str,
     settings: &v1::Provisioning,
-    initial: u32,
+    initial_count: u32,
 ) -> Result<(), Failure> {
     let pool = pool.to_string();
     let provisioning = Some(settings.clone());
-    let request = v1::ConfigurePoolRequest { pool, provisioning, initial, ..Default::default() };
+    let request = v1::ConfigurePoolRequest {
+        pool,
+        provisioning,
+        initial: initial_count,
+        ..Default::default()
+    };
     session.client.configure_pool(request).await?;
     Ok(())
 }
 
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
-    let mut found = get_pool(session, name).await?;
-    let row = view::admin::pools(std::slice::from_ref(&found)).rows.pop().unwrap_or_default();
-    // The lines below the table replace its columns for managed pools.
-    let managed = found.managed.take().map(|it| managed_pool::describe(name, &it));
-    let listing = view::admin::pools(std::slice::from_ref(&found));
+    let mut pool = get_pool(session, name).await?;
+    let row = view::admin::pools(std::slice::from_ref(&pool)).rows.pop().unwrap_or_default();
+    // For a managed pool, detailed lines below the table replace the provisioning columns. Taking
+    // `managed` out of the pool removes those columns.
+    let managed_lines = pool.managed.take().map(|managed| managed_pool::describe(name, &managed));
+    let listing = view::admin::pools(std::slice::from_ref(&pool));
     let text = listing.render(Format::Wide)
-        + &managed.unwrap_or_default()
-        + &view::isolation::of_pool(&found)
-        + &view::setup::describe(&found);
+        + &managed_lines.unwrap_or_default()
+        + &view::isolation::of_pool(&pool)
+        + &view::setup::describe(&pool);
     session.one(listing.kind, &row, &text)?;
-    warn_of_images(&found);
+    warn_of_images(&pool);
     Ok(())
 }
 
+/// Runs `yard pool check`. The exit code is 1 if a check has failed.
 async fn check(session: &Session, pool: &str) -> Result<u8, Failure> {
     session.client.prefer_leader().await?;
     let findings =
         session.client.check_pool(v1::CheckPoolRequest { pool: pool.into() }).await?.findings;
     session.list(&view::pool_check::listing(&findings))?;
-    Ok(findings.iter().any(|it| it.outcome() == v1::FindingOutcome::Failed).into())
+    Ok(findings.iter().any(|finding| finding.outcome() == v1::FindingOutcome::Failed).into())
 }
 
-/// The error for a setting that an older coordinator has dropped.
-pub(super) fn ignored(what: &str) -> Failure {
+/// Returns the error for a setting that an older coordinator has silently dropped.
+pub(super) fn ignored(setting: &str) -> Failure {
     Failure::new(
-        1,
-        format!("the cluster ignored {what}"),
+        exit::REFUSED,
+        format!("the cluster ignored {setting}"),
         "upgrade all coordinators to 0.8.0 or later",
     )
 }
 
+/// Verifies that the cluster has stored `--on-demand-fallback`, and warns if it has no price.
 async fn check_fallback(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     if !args.provisioning.on_demand_fallback {
         return Ok(());
     }
-    let settings = get_pool(session, &args.pool).await?.managed.and_then(|it| it.settings);
+    let settings =
+        get_pool(session, &args.pool).await?.managed.and_then(|managed| managed.settings);
     let settings = settings
-        .filter(|it| it.on_demand_fallback)
+        .filter(|settings| settings.on_demand_fallback)
         .ok_or_else(|| ignored("--on-demand-fallback"))?;
-    if settings
-        .shapes
-        .iter()
-        .any(|it| it.price_micros.is_some() && it.fallback_price_micros.is_none())
-    {
+    let lacks_fallback_price = |shape: &v1::ShapeChoice| {
+        shape.price_micros.is_some() && shape.fallback_price_micros.is_none()
+    };
+    if settings.shapes.iter().any(lacks_fallback_price) {
         say("warning: the cost will omit on-demand machines; add --fallback-price");
     }
     Ok(())
@@ -155,7 +163,7 @@ async fn check_image(session: &Session, args: &PoolArgs) -> Result<(), Failure> 
     if args.image.as_deref().is_none_or(str::is_empty) {
         return Ok(());
     }
-    let start = Instant::now();
+    let started_at = Instant::now();
     loop {
         let pool = get_pool(session, &args.pool).await?;
         let image = pool.settings.as_ref().and_then(|settings| settings.image.as_ref());
@@ -163,7 +171,7 @@ async fn check_image(session: &Session, args: &PoolArgs) -> Result<(), Failure> 
             warn_of_images(&pool);
             return Ok(());
         }
-        if pool.nodes == 0 || start.elapsed() >= IMAGE_TIMEOUT {
+        if pool.nodes == 0 || started_at.elapsed() >= IMAGE_TIMEOUT {
             say(&format!(
                 "note: no node has checked the image yet; `yard pool show {}` warns if it is \
                  unusable",
@@ -178,7 +186,7 @@ async fn check_image(session: &Session, args: &PoolArgs) -> Result<(), Failure> 
 async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let pool = &args.pool;
     let settings = pool_settings(v1::PoolSettings::default(), args)?;
-    let Some(wanted) = provisioning::changed(pool, None, &args.provisioning)? else {
+    let Some(new_provisioning) = provisioning::changed(pool, None, &args.provisioning)? else {
         let name = pool.clone();
         let settings = Some(settings);
         let request = v1::CreatePoolRequest { pool: name, settings, ..Default::default() };
@@ -187,24 +195,29 @@ async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         say(&format!("pool {pool} created"));
         return Ok(());
     };
-    let initial = args.provisioning.initial.unwrap_or(0);
-    // No machine may start a job before the setup script is set.
-    let has_setup = setup::is_named(&args.setup);
-    let closed = v1::Provisioning { min: 0, max: 0, ..wanted.clone() };
+    let initial_count = args.provisioning.initial.unwrap_or(0);
+    // No machine may start a job before the setup script is set. So a pool with a script is created
+    // with a maximum of 0 machines, and gets its real size afterwards.
+    let has_setup_flag = setup::is_named(&args.setup);
+    let without_machines = v1::Provisioning { min: 0, max: 0, ..new_provisioning.clone() };
     let request = v1::ConfigurePoolRequest {
         pool: pool.clone(),
         create: Some(settings),
-        provisioning: Some(if has_setup { closed } else { wanted.clone() }),
-        initial: if has_setup { 0 } else { initial },
+        provisioning: Some(if has_setup_flag {
+            without_machines
+        } else {
+            new_provisioning.clone()
+        }),
+        initial: if has_setup_flag { 0 } else { initial_count },
         ..v1::ConfigurePoolRequest::default()
     };
     session.client.configure_pool(request).await?;
-    if has_setup {
-        let open = async {
+    if has_setup_flag {
+        let finish_setup = async {
             setup::change(session, args).await?;
-            configure(session, pool, &wanted, initial).await
+            configure(session, pool, &new_provisioning, initial_count).await
         };
-        if let Err(failure) = open.await {
+        if let Err(failure) = finish_setup.await {
             if remove(session, pool).await.is_err() {
                 say(&format!("note: pool {pool} was created with --max 0; use `yard pool set`"));
             }
@@ -217,55 +230,63 @@ async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
 
 async fn set(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let pool = &args.pool;
-    let found = get_pool(session, &args.pool).await?;
-    let present = found.settings.unwrap_or_default();
-    let managed = found.managed;
-    let settings = pool_settings(present.clone(), args)?;
-    let old = managed.as_ref().and_then(|it| it.settings.as_ref());
-    let wanted = provisioning::changed(pool, old, &args.provisioning)?;
-    let has_setup = setup::is_named(&args.setup);
-    // A change of the setup or the provisioning alone does not send the other settings.
-    if settings != present || !(has_setup || wanted.is_some()) {
+    let current_pool = get_pool(session, &args.pool).await?;
+    let current_settings = current_pool.settings.unwrap_or_default();
+    let managed = current_pool.managed;
+    let settings = pool_settings(current_settings.clone(), args)?;
+    let old_provisioning = managed.as_ref().and_then(|managed| managed.settings.as_ref());
+    let new_provisioning = provisioning::changed(pool, old_provisioning, &args.provisioning)?;
+    let has_setup_flag = setup::is_named(&args.setup);
+    // Skip this request if only the setup script or the provisioning changes.
+    if settings != current_settings || !(has_setup_flag || new_provisioning.is_some()) {
         let name = pool.clone();
         let settings = Some(settings);
         let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };
         session.client.set_pool(request).await?;
     }
     setup::change(session, args).await?;
-    // A new setup script may be the fix for the failures that opened the circuit breaker.
-    let is_fixed = has_setup && managed.as_ref().is_some_and(has_setbacks);
-    let Some(wanted) = wanted.or_else(|| old.filter(|_| is_fixed).cloned()) else {
+    // A new setup script may fix the failures that opened the circuit breaker. So send the
+    // provisioning again even if it is unchanged, which makes the pool order machines again.
+    let may_fix_failures = has_setup_flag && managed.as_ref().is_some_and(has_setbacks);
+    let Some(new_provisioning) =
+        new_provisioning.or_else(|| old_provisioning.filter(|_| may_fix_failures).cloned())
+    else {
         say(&format!("pool {pool} updated"));
         return Ok(());
     };
-    let existing = managed.as_ref().map_or(0, scale::staying);
-    let before = match managed.as_ref().filter(|_| args.provisioning.max.is_some()) {
-        Some(managed) => scale::removable(session, pool, managed, wanted.max).await?,
+    let machine_count = managed.as_ref().map_or(0, scale::staying);
+    let removal_candidates = match managed.as_ref().filter(|_| args.provisioning.max.is_some()) {
+        Some(managed) => scale::removable(session, pool, managed, new_provisioning.max).await?,
         None => Vec::new(),
     };
-    let pending = managed.as_ref().map_or(0, |it| it.initial.min(wanted.max));
+    let pending_initial_count =
+        managed.as_ref().map_or(0, |managed| managed.initial.min(new_provisioning.max));
     let request = v1::ConfigurePoolRequest {
         pool: pool.clone(),
-        provisioning: Some(wanted.clone()),
-        initial: args.provisioning.initial.unwrap_or(pending),
+        provisioning: Some(new_provisioning.clone()),
+        initial: args.provisioning.initial.unwrap_or(pending_initial_count),
         remeasure: args.provisioning.reset_backoff,
         ..v1::ConfigurePoolRequest::default()
     };
     session.client.configure_pool(request).await?;
     say(&format!("pool {pool} updated"));
-    let changes = old.map(|old| provisioning::for_new_machines(old, &wanted)).unwrap_or_default();
-    if existing > 0 && !changes.is_empty() {
+    let changed_settings = old_provisioning
+        .map(|old_provisioning| provisioning::for_new_machines(old_provisioning, &new_provisioning))
+        .unwrap_or_default();
+    if machine_count > 0 && !changed_settings.is_empty() {
         say(&format!(
             "note: the change of {} applies only to new machines, and the pool has {}; replace \
              one with `yard machine rm MACHINE`",
-            changes.join(", "),
-            text::count(existing.into(), "machine")
+            changed_settings.join(", "),
+            text::count(machine_count.into(), "machine")
         ));
     }
-    for warning in old.map(|old| provisioning::unpriced(pool, old, &wanted)).unwrap_or_default() {
-        say(&warning);
+    if let Some(old_provisioning) = old_provisioning {
+        for warning in provisioning::unpriced(pool, old_provisioning, &new_provisioning) {
+            say(&warning);
+        }
     }
-    scale::report_removals(session, pool, &wanted, &before).await?;
+    scale::report_removals(session, pool, &new_provisioning, &removal_candidates).await?;
     report(session, args).await
 }
 
@@ -291,17 +312,19 @@ async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         let fix = "upgrade all coordinators to 0.11.0 or later";
         return Err(Failure::new(exit::REFUSED, "the cluster ignored --keep-at-most", fix));
     }
-    if args.setup.setup_timeout.is_some_and(|time| time.ms() >= settings.boot_timeout_ms) {
+    if args.setup.setup_timeout.is_some_and(|timeout| timeout.ms() >= settings.boot_timeout_ms) {
         say(&format!(
             "warning: a machine has only {} to boot and run the setup script\n  fix: raise \
              --boot-timeout above --setup-timeout",
             text::duration(settings.boot_timeout_ms)
         ));
     }
-    let is_named = args.provisioning.shape.is_some() || args.provisioning.provider.is_some();
+    let has_shape_or_provider_flag =
+        args.provisioning.shape.is_some() || args.provisioning.provider.is_some();
     let mut shapes = settings.shapes.iter().zip(&pool.shapes);
-    let rejected = shapes.find(|(choice, it)| choice.resources.is_none() && it.error.is_some());
-    match rejected.filter(|_| is_named) {
+    let rejected_shape =
+        shapes.find(|(choice, status)| choice.resources.is_none() && status.error.is_some());
+    match rejected_shape.filter(|_| has_shape_or_provider_flag) {
         None => Ok(()),
         Some((choice, _)) => Err(Failure::new(
             exit::REFUSED,
@@ -314,12 +337,17 @@ async fn report(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     }
 }
 
+/// Returns whether the pool has recent machine failures, a circuit breaker that is not closed, or
+/// gangs for which it could not get machines.
 fn has_setbacks(pool: &v1::ManagedPool) -> bool {
-    let is_failing = pool.waste.as_ref().is_some_and(|waste| waste.cause != 0);
-    pool.failures > 0 || is_failing || !pool.failed_gangs.is_empty()
+    let is_breaker_tripped = pool
+        .waste
+        .as_ref()
+        .is_some_and(|waste| waste.cause != i32::from(v1::BreakerCause::Unspecified));
+    pool.failures > 0 || is_breaker_tripped || !pool.failed_gangs.is_empty()
 }
 
-/// Whether the provider still has to describe a shape.
+/// Returns whether the provider still has to describe a shape.
 fn is_pending(pool: &v1::ManagedPool) -> bool {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
     choices.zip(&pool.shapes).any(|(choice, status)| {
@@ -327,13 +355,13 @@ fn is_pending(pool: &v1::ManagedPool) -> bool {
     })
 }
 
-/// The pool once its provider has described the shapes, or after a short time.
+/// Returns the pool once its provider has described all shapes, or after a timeout.
 async fn await_shapes(session: &Session, name: &str) -> Result<v1::ManagedPool, Failure> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-        let limit = if pool.instance.is_some() { DESCRIBE_TIMEOUT } else { CONNECT_TIMEOUT };
-        if !is_pending(&pool) || start.elapsed() >= limit {
+        let timeout = if pool.instance.is_some() { DESCRIBE_TIMEOUT } else { CONNECT_TIMEOUT };
+        if !is_pending(&pool) || started_at.elapsed() >= timeout {
             return Ok(pool);
         }
         sleep(DESCRIBE_INTERVAL).await;
@@ -346,7 +374,8 @@ async fn remove(session: &Session, pool: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Replaces the refusal to remove a pool that has machines by one that says how to empty it.
+/// If `failure` is the refusal to remove a pool that still has machines, replaces its message and
+/// hint by ones that explain how to empty the pool.
 async fn with_emptying_hint(session: &Session, name: &str, failure: Failure) -> Failure {
     let pool = match failure.exit {
         exit::REFUSED => get_pool(session, name).await.ok().and_then(|pool| pool.managed),
@@ -360,8 +389,8 @@ async fn with_emptying_hint(session: &Session, name: &str, failure: Failure) -> 
     }
 }
 
-/// A pool's settings with the named flags applied.
-fn pool_settings(present: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolSettings, Failure> {
+/// Returns the `current` settings of a pool with the given flags applied.
+fn pool_settings(current: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolSettings, Failure> {
     let mounts = args.mount.as_ref().map(|mounts| {
         let mounts = mounts.iter().filter(|text| !text.is_empty()).map(|text| pool_mount(text));
         mounts.collect::<Result<_, _>>().map(|mounts| v1::PoolMounts { mounts })
@@ -370,25 +399,26 @@ fn pool_settings(present: v1::PoolSettings, args: &PoolArgs) -> Result<v1::PoolS
         v1::IsolationClass::from_str_name(&format!("ISOLATION_CLASS_{}", class.to_uppercase()))
     });
     Ok(v1::PoolSettings {
-        description: args.description.clone().unwrap_or(present.description),
-        lease_ms: args.lease.map_or(present.lease_ms, |lease| lease.ms()),
-        needs: args.needs.as_ref().map_or(present.needs, |needs| {
+        description: args.description.clone().unwrap_or(current.description),
+        lease_ms: args.lease.map_or(current.lease_ms, |lease| lease.ms()),
+        needs: args.needs.as_ref().map_or(current.needs, |needs| {
             let paths = needs.iter().filter(|path| !path.is_empty()).cloned().collect();
             Some(v1::PoolNeeds { paths })
         }),
-        mounts: mounts.transpose()?.or(present.mounts),
-        fence_ms: args.fence.map(|fence| fence.ms()).or(present.fence_ms),
-        isolation: class.map_or(present.isolation, Into::into),
-        image: args.image.clone().or(present.image),
-        networks: pool_networks::changed(present.networks, args)?,
-        preload: args.preload.as_ref().map_or(present.preload, |all| {
-            let references = all.iter().filter(|one| !one.is_empty()).cloned().collect();
+        mounts: mounts.transpose()?.or(current.mounts),
+        fence_ms: args.fence.map(|fence| fence.ms()).or(current.fence_ms),
+        isolation: class.map_or(current.isolation, Into::into),
+        image: args.image.clone().or(current.image),
+        networks: pool_networks::changed(current.networks, args)?,
+        preload: args.preload.as_ref().map_or(current.preload, |images| {
+            let references =
+                images.iter().filter(|reference| !reference.is_empty()).cloned().collect();
             Some(v1::PoolImages { references })
         }),
     })
 }
 
-/// Notes that the volumes of `--mount` are no longer private to their workspaces.
+/// Prints a note that the volumes of `--mount` are no longer private to their workspaces.
 fn note_shared_volumes(args: &PoolArgs) {
     for mount in args.mount.iter().flatten().filter_map(|text| pool_mount(text).ok()) {
         say(&format!(
@@ -398,7 +428,7 @@ fn note_shared_volumes(args: &PoolArgs) {
     }
 }
 
-/// A volume and where jobs find it: `sets:/data`.
+/// Parses one entry of `--mount`: `[WORKSPACE/]VOLUME:PATH`, such as `sets:/data`.
 fn pool_mount(text: &str) -> Result<v1::PoolMount, Failure> {
     let (volume, path) = text.split_once(':').ok_or_else(|| {
         Failure::usage(format!("invalid mount {text:?}"), "write VOLUME:PATH, such as sets:/data")
@@ -415,21 +445,25 @@ mod tests {
 
     #[test]
     fn volumes_of_pools_are_named_with_their_place() {
-        let settings = |words: &str, present: &v1::PoolSettings| {
-            let line = format!("yard pool set gpu {words}");
+        let apply_flags = |flags: &str, current: &v1::PoolSettings| {
+            let line = format!("yard pool set gpu {flags}");
             match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
-                Command::Pool(PoolCommand::Set(args)) => pool_settings(present.clone(), &args),
+                Command::Pool(PoolCommand::Set(args)) => pool_settings(current.clone(), &args),
                 other => panic!("{other:?}"),
             }
         };
-        let none = v1::PoolSettings::default();
-        let some = settings("--mount sets:/data,team/tools:/opt/tools", &none).unwrap();
-        let mounts = some.mounts.clone().unwrap().mounts;
+        let defaults = v1::PoolSettings::default();
+        let with_mounts =
+            apply_flags("--mount sets:/data,team/tools:/opt/tools", &defaults).unwrap();
+        let mounts = with_mounts.mounts.clone().unwrap().mounts;
         let mounts: Vec<_> =
-            mounts.iter().map(|one| (&*one.workspace, &*one.name, &*one.path)).collect();
+            mounts.iter().map(|mount| (&*mount.workspace, &*mount.name, &*mount.path)).collect();
         assert_eq!(mounts, [("default", "sets", "/data"), ("team", "tools", "/opt/tools")]);
-        assert_eq!(settings("--description x", &some).unwrap().mounts, some.mounts);
-        assert!(settings("--mount=", &some).unwrap().mounts.unwrap().mounts.is_empty());
-        assert_eq!(settings("--mount sets", &none).unwrap_err().exit, 64);
+        assert_eq!(
+            apply_flags("--description x", &with_mounts).unwrap().mounts,
+            with_mounts.mounts
+        );
+        assert!(apply_flags("--mount=", &with_mounts).unwrap().mounts.unwrap().mounts.is_empty());
+        assert_eq!(apply_flags("--mount sets", &defaults).unwrap_err().exit, exit::USAGE);
     }
 }

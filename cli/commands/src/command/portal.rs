@@ -16,6 +16,7 @@ use yard_proto::v1;
 use yard_runtime::identity::Credential;
 use yard_sdk::context::Environment;
 
+/// The default lifetime of a portal session or an API token: one day.
 const DAY_MS: u64 = 86_400_000;
 
 /// The JSON of a single-use link that signs in to the portal.
@@ -27,50 +28,53 @@ struct PortalLink {
     expires_wall_ms: u64,
 }
 
+/// Runs `yard ui`: serves the portal on a local port until the user interrupts.
 pub(super) async fn ui(session: &Session, args: &UiArgs) -> Result<u8, Failure> {
     let user = session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
-    let (url, serving) = yard_portal::local::listen(session, args.port, args.url.clone()).await?;
+    let (url, server) = yard_portal::local::listen(session, args.port, args.url.clone()).await?;
     say(&format!("this address signs you in as {}, so keep it private; Ctrl-C stops", user.name));
     put(&format!("{url}\n"))?;
-    let _page = (!args.no_browser).then(|| super::notebook::open(&url));
+    let _redirect_page = (!args.no_browser).then(|| super::notebook::open(&url));
     let mut interrupts = super::run::interrupts()?;
     tokio::select! {
-        never = serving => match never {},
+        never = server => match never {},
         _ = interrupts.recv() => Ok(0),
     }
 }
 
+/// Runs `yard portal link`: prints a single-use sign-in link for the shared portal.
 pub(super) async fn link(session: &Session) -> Result<u8, Failure> {
-    let answer = session_token(session, DAY_MS).await?;
-    if answer.portal_url.is_empty() {
+    let response = session_token(session, DAY_MS).await?;
+    if response.portal_url.is_empty() {
         let fix = "use `yard ui`, or ask an admin to run `yard service add portal --kind portal`";
         return Err(Failure::new(exit::NOT_FOUND, "this cluster has no shared portal", fix));
     }
-    let url = format!("{}login#{}", answer.portal_url, answer.token.unwrap_or_default().text);
-    let value = to_value(PortalLink { url: url.clone(), expires_wall_ms: answer.expires_wall_ms });
+    let url = format!("{}login#{}", response.portal_url, response.token.unwrap_or_default().text);
+    let value =
+        to_value(PortalLink { url: url.clone(), expires_wall_ms: response.expires_wall_ms });
     session.show(&Item::new("PortalLink", url.clone(), value, url + "\n"))?;
-    say(&format!("note: the link works once, until {}", text::moment(answer.expires_wall_ms)));
+    say(&format!("note: the link works once, until {}", text::moment(response.expires_wall_ms)));
     Ok(0)
 }
 
+/// Runs `yard portal token`: prints a bearer token for the REST API.
 pub(super) async fn token(
     session: &Session,
     global: &Global,
-    life: Option<DurationMs>,
+    lifetime: Option<DurationMs>,
 ) -> Result<u8, Failure> {
     let (_, options) = super::local::client_options(global, &Environment::of_process())?;
-    let identity = match (options.identity.peer().is_renewable(), life) {
-        (true, _) => {
-            let answer = session_token(session, life.map_or(DAY_MS, DurationMs::ms)).await?;
-            yard_client::login_at_any(&options.addresses, &answer.token.unwrap_or_default().text)
-                .await?
-                .identity
-        }
-        (false, None) => options.identity,
-        (false, Some(_)) => {
-            let message = "cannot choose a lifetime: the token expires together with your login";
-            return Err(Failure::usage(message, "omit --life"));
-        }
+    // A renewable login gets a separate, short-lived certificate as its token. A non-renewable
+    // login, such as one from single sign-on, is itself used as the token.
+    let identity = if options.identity.peer().is_renewable() {
+        let response = session_token(session, lifetime.map_or(DAY_MS, DurationMs::ms)).await?;
+        let login_token = response.token.unwrap_or_default();
+        yard_client::login_at_any(&options.addresses, &login_token.text).await?.identity
+    } else if lifetime.is_none() {
+        options.identity
+    } else {
+        let message = "cannot choose a lifetime: the token expires together with your login";
+        return Err(Failure::usage(message, "omit --life"));
     };
     let expires_wall_ms = identity.peer().not_after_wall_ms;
     session.show(&view::admin::token(
@@ -84,28 +88,33 @@ pub(super) async fn token(
     Ok(0)
 }
 
-async fn session_token(session: &Session, life_ms: u64) -> Result<v1::SessionToken, Failure> {
-    if !SESSION_LIFE_MS.contains(&life_ms) {
-        let message = format!("--life {} is out of range", text::duration(life_ms));
+/// Creates a single-use token that can be redeemed for a certificate with this lifetime.
+async fn session_token(session: &Session, lifetime_ms: u64) -> Result<v1::SessionToken, Failure> {
+    if !SESSION_LIFE_MS.contains(&lifetime_ms) {
+        let message = format!("--life {} is out of range", text::duration(lifetime_ms));
         return Err(Failure::usage(message, "give a lifetime from 1m to 30d"));
     }
     Ok(session
         .client
-        .session_token(v1::CreateSessionTokenRequest { life_ms, ..Default::default() })
+        .session_token(v1::CreateSessionTokenRequest { life_ms: lifetime_ms, ..Default::default() })
         .await?)
 }
 
 /// Gets a login token through the identity provider of the portal at this address.
 pub(super) async fn authorize(address: &str) -> Result<Approval, Failure> {
     let fix = "give a portal's URL, or a coordinator's HOST:PORT followed by a token";
-    let url = address.parse().map_err(|why| {
-        Failure::usage(format!("cannot log in at {address} without a token: {why}"), fix)
+    let url = address.parse().map_err(|reason| {
+        Failure::usage(format!("cannot log in at {address} without a token: {reason}"), fix)
     })?;
-    let show = |prompt: &device::Prompt| {
-        let page = prompt.verification_uri_complete.as_ref().unwrap_or(&prompt.verification_uri);
-        say(&format!("open {page}\nand confirm the code {}; waiting", prompt.user_code));
+    let print_prompt = |prompt: &device::Prompt| {
+        let verification_url =
+            prompt.verification_uri_complete.as_ref().unwrap_or(&prompt.verification_uri);
+        say(&format!(
+            "open {verification_url}\nand confirm the code {}; waiting",
+            prompt.user_code
+        ));
     };
-    let approval = device::authorize(&url, show).await?;
+    let approval = device::authorize(&url, print_prompt).await?;
     for warning in &approval.warnings {
         say(&format!("warning: {}", text::harmless(warning)));
     }

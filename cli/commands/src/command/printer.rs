@@ -1,8 +1,8 @@
-//! Writes the output of ranks: what went to standard error there goes to standard error here.
+//! Prints the logs of ranks: their stdout to stdout, and their stderr to stderr.
 //!
-//! A pipe or a file gets the bytes of a single rank as they were written, and nothing else. Of
-//! several ranks it gets lines, each with its rank in front. People at a terminal get no more than
-//! text, and messages stand on lines of their own.
+//! For a single rank, a pipe or a file gets the exact bytes. For several ranks, it gets whole
+//! lines, each prefixed with its rank. On a terminal, control sequences are filtered, and messages
+//! from `yard` itself appear on lines of their own.
 
 use crate::failure::Failure;
 use crate::message_file;
@@ -16,85 +16,95 @@ use yard_present::view::escapes::Escapes;
 use yard_present::view::lines::{Lines, Style};
 use yard_proto::v1;
 
-/// Takes a terminal to the beginning of its line, which it clears.
+/// Moves the cursor to the start of its line, and clears the line.
 const CLEAR: &str = "\r\x1b[K";
 const LINE_UP: &str = "\x1b[A";
 const BOTH: [Pipe; 2] = [Pipe::Out, Pipe::Err];
 
-/// What is wanted of the output.
+/// How logs are printed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrintOptions {
-    /// Bytes as they are, whoever reads them.
+    /// Whether to print the exact bytes, even on a terminal.
     pub(crate) raw: bool,
-    /// Each line with its time.
+    /// Whether to prefix each line with its time.
     pub(crate) times: bool,
-    /// One rank was named: it is known whose output this is.
+    /// Whether the user selected exactly one rank, so that redirected stdout needs no rank prefix.
     pub(crate) one_rank: bool,
 }
 
-/// Writes the output of an attempt's ranks.
+/// Prints the logs of an attempt's ranks, together with notes and progress.
 pub(crate) struct Printer {
     options: PrintOptions,
     writer: OutputWriter,
+    /// The format of stdout and of stderr, indexed by `Pipe`.
     forms: [Form; 2],
     screen: Screen,
-    /// How far something is: the last line of a terminal.
+    /// The progress text that is currently shown at the bottom of the terminal.
     progress: String,
-    /// The phases that were told where there is no terminal.
+    /// The messages and progress phases that must not be printed a second time.
     phases: BTreeSet<String>,
-    /// Whether bytes of standard output are missing in what was written last.
+    /// Whether bytes of stdout are missing from the logs of the latest attempt.
     lacks: bool,
-    /// Whether it was told that a line was too long.
+    /// Whether the note about a split line has been printed.
     has_noted_long_line: bool,
-    /// The rank, stream and reason of each gap of unknown length that was reported.
-    interruptions: BTreeSet<(u32, bool, String)>,
+    /// The gaps of unknown length that have been reported.
+    interruptions: BTreeSet<Interruption>,
 }
 
-/// How one of the two is written.
+/// A gap of unknown length in one stream of a rank.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Interruption {
+    rank: u32,
+    is_stderr: bool,
+    reason: String,
+}
+
+/// How the logs are formatted on stdout or on stderr.
 enum Form {
-    /// Bytes as they are; whether they end within a line.
-    Exact {
-        within: bool,
-    },
-    /// One rank on a terminal, which knows what a return is.
+    /// The exact bytes. `is_mid_line` is true if the last chunk did not end with a newline.
+    Exact { within: bool },
+    /// The text of a single rank on a terminal. Control sequences are filtered, but carriage
+    /// returns are kept.
     Text(Escapes),
+    /// Whole lines, optionally prefixed with the rank and the time.
     Lines(Lines),
 }
 
-/// Where a terminal's cursor is, if one rank writes there.
+/// Tracks unfinished lines on a terminal that the stdout and stderr of a single rank share.
 #[derive(Clone, Copy, Debug, Default)]
 struct Screen {
-    /// Who has not ended its line.
+    /// The stream whose last line is unfinished, if any.
     within: Option<Pipe>,
-    /// Whose line was ended for it, so that something else could be written.
+    /// For each stream, indexed by `Pipe`: whether a newline was inserted to end its line, so that
+    /// other text could be printed.
     ended: [bool; 2],
 }
 
 impl Printer {
-    /// For the output that is asked for so.
+    /// Creates a printer for this process's stdout and stderr.
     ///
     /// # Errors
-    /// If the system gives no more files or threads.
+    /// If a file descriptor cannot be duplicated, or a thread cannot be started.
     pub(crate) fn new(options: PrintOptions) -> Result<Printer, Failure> {
-        let forms = BOTH.map(|_| Form::Exact { within: false });
+        let formats = BOTH.map(|_| Form::Exact { within: false });
         let writer = OutputWriter::open()?;
-        let screen = Screen::default();
-        let progress = String::new();
-        let phases = BTreeSet::new();
+        let cursor = Screen::default();
+        let progress_text = String::new();
+        let printed_keys = BTreeSet::new();
         Ok(Printer {
             options,
             writer,
-            forms,
-            screen,
-            progress,
-            phases,
+            forms: formats,
+            screen: cursor,
+            progress: progress_text,
+            phases: printed_keys,
             lacks: false,
             has_noted_long_line: false,
             interruptions: BTreeSet::new(),
         })
     }
 
-    /// Writes an item; it may still be on its way when this returns.
+    /// Queues a log item for printing. It may not have been written when this returns.
     pub(crate) fn print(&mut self, item: &LogItem) {
         match item {
             LogItem::Head(head) => {
@@ -107,8 +117,8 @@ impl Printer {
             LogItem::End(end) => {
                 let pipe = pipe(end.stream);
                 self.lacks |= pipe == Pipe::Out && !end.complete;
-                self.write(pipe, |form, out| {
-                    if let Form::Lines(lines) = form {
+                self.write(pipe, |format, out| {
+                    if let Form::Lines(lines) = format {
                         lines.end(Some(end.rank), out);
                     }
                 });
@@ -116,29 +126,39 @@ impl Printer {
         }
     }
 
-    fn form(&self, pipe: Pipe, ranks: u32) -> Form {
-        let PrintOptions { raw, times, one_rank } = self.options;
-        let on_terminal = is_terminal(pipe);
-        // Beside what yard itself says, even a rank that was named keeps its tag.
-        let is_known = ranks <= 1 || (one_rank && pipe == Pipe::Out && !on_terminal);
-        match on_terminal {
-            _ if raw => Form::Exact { within: false },
-            false if is_known && !times => Form::Exact { within: false },
-            true if is_known && !times => Form::Text(Escapes::default()),
-            _ => {
-                let columns = if on_terminal { terminal::size().columns as usize } else { 0 };
-                Form::Lines(Lines::new(Style { tags: !is_known, times, columns }))
+    fn form(&self, pipe: Pipe, rank_count: u32) -> Form {
+        let PrintOptions { raw: is_raw, times: shows_timestamps, one_rank: is_single_rank } =
+            self.options;
+        let is_on_terminal = is_terminal(pipe);
+        // On stderr and on a terminal, the logs mix with messages from `yard`, so even a single
+        // selected rank keeps its prefix.
+        let is_rank_implied =
+            rank_count <= 1 || (is_single_rank && pipe == Pipe::Out && !is_on_terminal);
+        if is_raw {
+            Form::Exact { within: false }
+        } else if is_rank_implied && !shows_timestamps {
+            if is_on_terminal {
+                Form::Text(Escapes::default())
+            } else {
+                Form::Exact { within: false }
             }
+        } else {
+            let columns = if is_on_terminal { terminal::size().columns as usize } else { 0 };
+            Form::Lines(Lines::new(Style {
+                tags: !is_rank_implied,
+                times: shows_timestamps,
+                columns,
+            }))
         }
     }
 
     fn chunk(&mut self, chunk: &v1::LogChunk) {
         let v1::LogChunk { rank, data, written_wall_ms, .. } = chunk;
         let pipe = pipe(chunk.stream);
-        let mut is_long = false;
+        let mut is_line_split = false;
         match &mut self.forms[pipe as usize] {
-            Form::Exact { within } => {
-                *within = !data.ends_with(b"\n");
+            Form::Exact { within: is_mid_line } => {
+                *is_mid_line = !data.ends_with(b"\n");
                 self.writer.push(pipe, data.clone());
             }
             Form::Text(escapes) => {
@@ -146,53 +166,57 @@ impl Printer {
                 let text = self.screen.write(pipe, &text);
                 self.writer.push(pipe, text);
             }
-            Form::Lines(_) => self.write(pipe, |form, out| {
-                if let Form::Lines(lines) = form {
-                    is_long = lines.take(*rank, *written_wall_ms, data, out);
+            Form::Lines(_) => self.write(pipe, |format, out| {
+                if let Form::Lines(lines) = format {
+                    is_line_split = lines.take(*rank, *written_wall_ms, data, out);
                 }
             }),
         }
-        if is_long && !std::mem::replace(&mut self.has_noted_long_line, true) {
+        if is_line_split && !std::mem::replace(&mut self.has_noted_long_line, true) {
             self.say(&format!("note: a log line of rank {rank} is too long, and is split"));
         }
     }
 
     fn gap(&mut self, gap: &v1::LogGap) {
         let pipe = pipe(gap.stream);
-        let raw = self.options.raw;
+        let is_raw = self.options.raw;
         let rank = gap.rank;
-        let len = gap.len;
+        let missing_bytes = gap.len;
         let reason = text::harmless(&gap.reason);
-        if len == 0 {
-            // Both streams of a rank are interrupted together: one note is enough.
-            let is_err = pipe == Pipe::Err;
-            if !self.interruptions.contains(&(rank, !is_err, reason.clone())) {
+        if missing_bytes == 0 {
+            // The gap's length is unknown. Both streams of a rank are interrupted together, so skip
+            // the note if it was printed for the other stream.
+            let is_stderr = pipe == Pipe::Err;
+            let in_other_stream =
+                Interruption { rank, is_stderr: !is_stderr, reason: reason.clone() };
+            if !self.interruptions.contains(&in_other_stream) {
                 self.say(&format!("note: the logs of rank {rank} may be incomplete: {reason}"));
-                self.interruptions.insert((rank, is_err, reason));
+                self.interruptions.insert(Interruption { rank, is_stderr, reason });
             }
             return;
         }
         self.lacks |= pipe == Pipe::Out;
-        // The bytes before and after a gap do not form one line.
-        self.write(pipe, |form, out| match form {
-            Form::Exact { within } if *within && !raw => {
+        // End the current line, because the bytes before and after a gap do not form one line.
+        self.write(pipe, |format, out| match format {
+            Form::Exact { within: is_mid_line } if *is_mid_line && !is_raw => {
                 out.push(b'\n');
-                *within = false;
+                *is_mid_line = false;
             }
             Form::Lines(lines) => lines.end(Some(rank), out),
             Form::Exact { .. } | Form::Text(_) => {}
         });
-        self.say(&format!("note: {len} bytes of rank {rank} is missing: {reason}"));
+        self.say(&format!("note: {missing_bytes} bytes of rank {rank} is missing: {reason}"));
     }
 
-    /// Writes in one form. Both may be the same terminal, where the other's last line gives way.
-    fn write(&mut self, pipe: Pipe, write: impl FnOnce(&mut Form, &mut Vec<u8>)) {
-        let other = if pipe == Pipe::Out { Pipe::Err } else { Pipe::Out };
-        self.hide(other);
+    /// Writes the bytes that `render` produces to `pipe`. Both streams may share a terminal, so the
+    /// other stream's unfinished line is hidden meanwhile.
+    fn write(&mut self, pipe: Pipe, render: impl FnOnce(&mut Form, &mut Vec<u8>)) {
+        let other_pipe = if pipe == Pipe::Out { Pipe::Err } else { Pipe::Out };
+        self.hide(other_pipe);
         let mut out = Vec::new();
-        write(&mut self.forms[pipe as usize], &mut out);
+        render(&mut self.forms[pipe as usize], &mut out);
         self.writer.push(pipe, out);
-        self.show(other);
+        self.show(other_pipe);
     }
 
     fn hide(&mut self, pipe: Pipe) {
@@ -211,7 +235,7 @@ impl Printer {
         }
     }
 
-    /// Says something beside the output, on standard error.
+    /// Prints a message from `yard` on stderr, on a line of its own between the logs.
     pub(crate) fn say(&mut self, text: &str) {
         if message_file::send(text) {
             return;
@@ -227,7 +251,7 @@ impl Printer {
         BOTH.into_iter().for_each(|pipe| self.show(pipe));
     }
 
-    /// Prints a line, unless it was printed this way before.
+    /// Prints a message, unless this method has printed the same text before.
     pub(crate) fn say_once(&mut self, text: &str) {
         if self.phases.insert(text.into()) {
             self.say(text);
@@ -258,11 +282,11 @@ impl Printer {
         }
     }
 
-    /// Nothing more of this comes: writes what has not ended with a line break.
+    /// Finishes an attempt's logs: writes all unfinished lines, and erases the progress text.
     pub(crate) fn end(&mut self) {
         for pipe in BOTH {
-            self.write(pipe, |form, out| {
-                if let Form::Lines(lines) = form {
+            self.write(pipe, |format, out| {
+                if let Form::Lines(lines) = format {
                     lines.end(None, out);
                 }
             });
@@ -270,64 +294,67 @@ impl Printer {
         self.erase_progress();
         self.progress.clear();
         if let Some(pipe) = self.screen.within {
-            // A terminal's next line is somebody else's.
+            // End the line, so that later output on the terminal starts on a new one.
             let line_end = self.screen.end_line();
             self.writer.push(pipe, line_end);
         }
     }
 
-    /// Waits until there is room for more. May be dropped and called again.
+    /// Waits until the write queue has free space. Cancel-safe.
     ///
     /// # Errors
-    /// If something could not be written.
+    /// If an earlier write has failed.
     pub(crate) async fn ready(&mut self) -> Result<(), Failure> {
         self.writer.ready().await;
         self.writer.check()
     }
 
-    /// Waits until all is written. May be dropped and called again.
+    /// Waits until all queued data is written. Cancel-safe.
     ///
     /// # Errors
-    /// If something could not be.
+    /// If a write has failed.
     pub(crate) async fn flush(&mut self) -> Result<(), Failure> {
         self.writer.flush().await
     }
 
-    /// Whether nobody reads there any more.
+    /// Returns whether the reader of `pipe` has closed it.
     pub(crate) fn is_closed(&self, pipe: Pipe) -> bool {
         self.writer.is_closed(pipe)
     }
 
-    /// Whether a pipe or a file did not get all of the standard output of the last attempt.
+    /// Returns whether stdout is redirected to a file or an open pipe, and is missing bytes of the
+    /// latest attempt.
     pub(crate) fn lacks(&self) -> bool {
         self.lacks && !is_terminal(Pipe::Out) && !self.is_closed(Pipe::Out)
     }
 }
 
 impl Screen {
-    /// The text with which this one goes on.
+    /// Returns the bytes to write for `text` on `pipe`, preceded by a newline if the other stream's
+    /// line is unfinished.
     fn write(&mut self, pipe: Pipe, text: &[u8]) -> Vec<u8> {
         if text.is_empty() {
             return Vec::new();
         }
         let mut out = match self.within {
-            Some(other) if other != pipe => self.end_line(),
+            Some(other_pipe) if other_pipe != pipe => self.end_line(),
             Some(_) | None => Vec::new(),
         };
-        // Its line has ended already.
+        // If a newline was inserted for this stream, drop the stream's own one, to avoid a blank
+        // line.
         let text = if std::mem::take(&mut self.ended[pipe as usize]) {
             text.strip_prefix(b"\r\n").or(text.strip_prefix(b"\n")).unwrap_or(text)
         } else {
             text
         };
         out.extend_from_slice(text);
-        if let Some(last) = out.last() {
-            self.within = (*last != b'\n').then_some(pipe);
+        if let Some(last_byte) = out.last() {
+            self.within = (*last_byte != b'\n').then_some(pipe);
         }
         out
     }
 
-    /// Ends a line for whoever has not.
+    /// Returns a newline if a stream's line is unfinished, and records that it was inserted.
     fn end_line(&mut self) -> Vec<u8> {
         let Some(pipe) = self.within.take() else { return Vec::new() };
         self.ended[pipe as usize] = true;
@@ -352,22 +379,22 @@ mod tests {
 
     #[test]
     fn on_a_terminal_nothing_stands_within_a_line_of_another() {
-        let mut screen = Screen::default();
-        let mut seen = Vec::new();
+        let mut cursor = Screen::default();
+        let mut rendered = Vec::new();
         for (pipe, text) in [
             (Pipe::Out, "epoch 1"),
             (Pipe::Err, "warning\n"),
-            // Its own line end came a moment later.
+            // The newline that ends "epoch 1" arrives after the warning.
             (Pipe::Out, "\nepoch 2\n"),
             (Pipe::Err, "\r10%"),
             (Pipe::Out, "epoch 3\n"),
             (Pipe::Err, "\r20%\n"),
         ] {
-            seen.extend(screen.write(pipe, text.as_bytes()));
+            rendered.extend(cursor.write(pipe, text.as_bytes()));
         }
-        let seen = String::from_utf8(seen).unwrap();
-        assert_eq!(seen, "epoch 1\nwarning\nepoch 2\n\r10%\nepoch 3\n\r20%\n");
-        screen.write(Pipe::Out, b"last");
-        assert_eq!((screen.end_line(), screen.end_line()), (b"\n".to_vec(), Vec::new()));
+        let rendered = String::from_utf8(rendered).unwrap();
+        assert_eq!(rendered, "epoch 1\nwarning\nepoch 2\n\r10%\nepoch 3\n\r20%\n");
+        cursor.write(Pipe::Out, b"last");
+        assert_eq!((cursor.end_line(), cursor.end_line()), (b"\n".to_vec(), Vec::new()));
     }
 }

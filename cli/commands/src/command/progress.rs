@@ -9,19 +9,22 @@ use yard_proto::v1;
 
 const REFRESH: Duration = Duration::from_secs(1);
 
-/// What `yard run` shows of such a job.
+/// The progress that `yard run` shows for a search or a batch scoring job.
 #[derive(Default)]
 pub(super) struct LiveProgress {
-    /// When to refresh it; none for other jobs.
+    /// When to fetch the metrics again. `None` for other kinds of jobs, and once the job has
+    /// finished.
     pub(super) due: Option<Instant>,
-    /// The job's state with its trials or items.
+    /// A line with the job's state and the counts of its trials or items.
     pub(super) summary: Option<String>,
-    /// Names its best trial or its results.
+    /// A line that names the best trial of a search, or the results of a batch scoring job.
     pub(super) result: Option<String>,
     latest: Vec<v1::TaskMetrics>,
 }
 
 impl LiveProgress {
+    /// Updates the progress from `details`, and prints it unless the job has finished. Does nothing
+    /// for other kinds of jobs.
     pub(super) async fn show(
         &mut self,
         session: &Session,
@@ -31,7 +34,8 @@ impl LiveProgress {
         let (Some(progress), Some(job)) = (view::progress::summary(details), &details.job) else {
             return;
         };
-        // The cause of a running job is that of some trial, and a stopping trial is routine.
+        // Show any started, unfinished job as "Running", without a cause: its cause would be that
+        // of a single trial, and trials stop routinely.
         let state = match job.state() {
             v1::JobState::Queued if job.reason() != v1::PendingReason::ArrayThrottle => {
                 view::job::explained(job, None)
@@ -40,28 +44,29 @@ impl LiveProgress {
             _ => text::job_state(job.state),
         };
         self.result = view::progress::result(details);
-        let mut text =
-            format!("job {} is {}", job.id, self.summary.insert(format!("{state}: {progress}")));
+        let summary = self.summary.insert(format!("{state}: {progress}"));
+        let mut text = format!("job {} is {summary}", job.id);
         if job.ended.is_some() {
             self.due = None;
             return;
         }
-        if self.due.is_none_or(|due| due <= Instant::now()) {
+        if self.due.is_none_or(|refresh_at| refresh_at <= Instant::now()) {
             self.latest = yard_sdk::metrics::latest_or_warn(session, &[job.id]).await;
             self.due = Some(Instant::now() + REFRESH);
             if details.batch.is_some() {
-                yard_present::view::metrics::warnings(&self.latest)
-                    .iter()
-                    .for_each(|it| printer.say_once(&format!("warning: {it}")));
+                for warning in view::metrics::warnings(&self.latest) {
+                    printer.say_once(&format!("warning: {warning}"));
+                }
             }
         }
         // Without a terminal, each tenth of the items and each new best trial is printed once.
-        let tenths = details.batch.map(|it| u64::from(it.done) * 10 / u64::from(it.items.max(1)));
-        let phase = format!("{:?}", (tenths, &self.result, job.attempt > 0));
-        if let Some(search) = details.search.as_mut().filter(|it| !it.trials.is_empty()) {
+        let tenths_done =
+            details.batch.map(|batch| u64::from(batch.done) * 10 / u64::from(batch.items.max(1)));
+        let phase_key = format!("{:?}", (tenths_done, &self.result, job.attempt > 0));
+        if let Some(search) = details.search.as_mut().filter(|search| !search.trials.is_empty()) {
             view::search::update(search, &self.latest);
             text = format!("{text}\n{}", view::search::leaderboard(search).trim_end());
         }
-        printer.show_progress(&text, &phase);
+        printer.show_progress(&text, &phase_key);
     }
 }

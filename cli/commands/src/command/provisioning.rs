@@ -1,7 +1,8 @@
-//! Applies the flags of a managed pool to its settings. Pure: no call is made here.
+//! Applies the flags of a managed pool to its settings. These are pure functions that send no
+//! requests.
 
 use super::money;
-use crate::args::{ProvisioningArgs, RunningJobs};
+use crate::args::{KeepLimit, ProvisioningArgs, RunningJobs};
 use crate::failure::Failure;
 use std::ops::RangeInclusive;
 use yard_common::gpu::model_name;
@@ -12,7 +13,7 @@ use yard_proto::v1;
 
 /// The maximum size of a new pool, unless `--min` or `--initial` is larger.
 const MAX_DEFAULT: u32 = 4;
-/// The idle time of a new pool.
+/// The idle time after which a new pool removes a machine.
 const IDLE_MS_DEFAULT: u64 = 10 * 60_000;
 /// The boot timeout of a new pool: five minutes to boot, and the setup script's default time limit.
 const BOOT_TIMEOUT_MS_DEFAULT: u64 = 20 * 60_000;
@@ -21,64 +22,72 @@ const BOOT_TIMEOUTS_MS: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
 /// The keys of `--resources`.
 const RESOURCE_KEYS: [&str; 6] = ["cpus", "memory", "disk", "gpus", "gpu-model", "gpu-memory"];
 
-/// The settings of `pool` with the named flags applied; none if no flag of managed pools is named.
-/// `present` is none for a pool that has no provider yet.
+/// Returns the settings of `pool` with the given flags applied, or `None` if no flag for managed
+/// pools is given. `current` is `None` for a pool that has no provider yet.
 pub(super) fn changed(
     pool: &str,
-    present: Option<&v1::Provisioning>,
+    current: Option<&v1::Provisioning>,
     args: &ProvisioningArgs,
 ) -> Result<Option<v1::Provisioning>, Failure> {
     let Some(flag) = first_flag(args) else { return Ok(None) };
-    let present = match present {
-        Some(present) => present.clone(),
+    let current = match current {
+        Some(current) => current.clone(),
         None => defaults(pool, flag, args)?,
     };
-    let capacity = [
+    let capacity_flags = [
         (args.spot, v1::Capacity::Spot),
         (args.reserved, v1::Capacity::Reserved),
         (args.dedicated, v1::Capacity::Dedicated),
     ];
-    let capacity = capacity.into_iter().find(|(is_named, _)| *is_named);
-    // An earlier `--running terminate` must not cancel jobs when the maximum is lowered later.
-    let running = args.max.map(|_| running(args.running.unwrap_or(RunningJobs::Requeue)));
+    let capacity = capacity_flags.into_iter().find(|(is_given, _)| *is_given);
+    // `--max` always resets the action for running jobs, so that an earlier `--running terminate`
+    // does not cancel jobs when the maximum is lowered later.
+    let running_jobs_action =
+        args.max.map(|_| running(args.running.unwrap_or(RunningJobs::Requeue)));
     let zones = args.zone.as_deref().map(|zones| names("--zone", zones)).transpose()?;
     let settings = v1::Provisioning {
-        provider: args.provider.clone().unwrap_or(present.provider),
-        shapes: shapes(present.shapes, args)?,
-        zones: zones.unwrap_or(present.zones),
-        capacity: capacity.map_or(present.capacity, |(_, capacity)| capacity.into()),
-        min: args.min.unwrap_or(present.min),
-        max: args.max.unwrap_or(present.max),
-        running: running.map_or(present.running, Into::into),
-        idle_ms: args.idle.map_or(present.idle_ms, |idle| idle.ms()),
-        boot_timeout_ms: args.boot_timeout.map_or(present.boot_timeout_ms, |time| time.ms()),
-        vm_image: args.vm_image.clone().unwrap_or(present.vm_image),
+        provider: args.provider.clone().unwrap_or(current.provider),
+        shapes: shapes(current.shapes, args)?,
+        zones: zones.unwrap_or(current.zones),
+        capacity: capacity.map_or(current.capacity, |(_, capacity)| capacity.into()),
+        min: args.min.unwrap_or(current.min),
+        max: args.max.unwrap_or(current.max),
+        running: running_jobs_action.map_or(current.running, Into::into),
+        idle_ms: args.idle.map_or(current.idle_ms, |idle| idle.ms()),
+        boot_timeout_ms: args.boot_timeout.map_or(current.boot_timeout_ms, |timeout| timeout.ms()),
+        vm_image: args.vm_image.clone().unwrap_or(current.vm_image),
         create_accounts: args.create_accounts
-            || (present.create_accounts && !args.no_create_accounts),
+            || (current.create_accounts && !args.no_create_accounts),
         on_demand_fallback: args.on_demand_fallback
-            || (present.on_demand_fallback && !args.no_on_demand_fallback),
-        keep_limit: args.keep_at_most.map_or(present.keep_limit, |limit| {
-            Some(v1::KeepLimit { for_ms: limit.0.map(|duration| duration.ms()) })
+            || (current.on_demand_fallback && !args.no_on_demand_fallback),
+        keep_limit: args.keep_at_most.map_or(current.keep_limit, |KeepLimit(limit)| {
+            Some(v1::KeepLimit { for_ms: limit.map(|duration| duration.ms()) })
         }),
     };
     if args.on_demand_fallback && settings.capacity() == v1::Capacity::Dedicated {
         let message = format!("--on-demand-fallback has no effect: pool {pool} uses on-demand VMs");
         return Err(Failure::usage(message, "add --spot or --reserved"));
     }
-    let is_priced = args.fallback_price.iter().flat_map(|it| prices(it)).any(|it| it.1 != "none");
-    if is_priced && !settings.on_demand_fallback {
+    let has_fallback_price = args
+        .fallback_price
+        .iter()
+        .flat_map(|text| prices(text))
+        .any(|(_, amount)| amount != "none");
+    if has_fallback_price && !settings.on_demand_fallback {
         let message = format!("--fallback-price has no effect: pool {pool} has no fallback");
         return Err(Failure::usage(message, "add --on-demand-fallback"));
     }
     check_sizes(&settings, args)?;
-    if let Some(time) = args.boot_timeout.filter(|time| !BOOT_TIMEOUTS_MS.contains(&time.ms())) {
-        let message = format!("--boot-timeout {time} is out of range");
+    if let Some(timeout) =
+        args.boot_timeout.filter(|timeout| !BOOT_TIMEOUTS_MS.contains(&timeout.ms()))
+    {
+        let message = format!("--boot-timeout {timeout} is out of range");
         return Err(Failure::usage(message, "give a time from 1s to 24h"));
     }
     Ok(Some(settings))
 }
 
-/// The value of `--running` in the API.
+/// Converts the value of `--running` to its API type.
 pub(super) fn running(action: RunningJobs) -> v1::RunningJobs {
     match action {
         RunningJobs::Requeue => v1::RunningJobs::Requeue,
@@ -87,17 +96,20 @@ pub(super) fn running(action: RunningJobs) -> v1::RunningJobs {
     }
 }
 
-/// The flags whose change leaves existing machines as they are.
+/// Returns the names of the changed settings that apply only to new machines.
 pub(super) fn for_new_machines(
     old: &v1::Provisioning,
     new: &v1::Provisioning,
 ) -> Vec<&'static str> {
     let is_repriced = |shape: &v1::ShapeChoice| {
-        old.shapes.iter().any(|it| it.name == shape.name && it.price_micros != shape.price_micros)
+        old.shapes.iter().any(|old_shape| {
+            old_shape.name == shape.name && old_shape.price_micros != shape.price_micros
+        })
     };
-    let same_shapes = old.shapes.iter().map(|it| &it.name).eq(new.shapes.iter().map(|it| &it.name));
+    let has_same_shapes =
+        old.shapes.iter().map(|shape| &shape.name).eq(new.shapes.iter().map(|shape| &shape.name));
     let changes = [
-        (!same_shapes, "shape"),
+        (!has_same_shapes, "shape"),
         (old.zones != new.zones, "zone"),
         (old.capacity != new.capacity, "capacity"),
         (new.shapes.iter().any(is_repriced), "price"),
@@ -107,10 +119,12 @@ pub(super) fn for_new_machines(
     changes.into_iter().filter(|(is_changed, _)| *is_changed).map(|(_, name)| name).collect()
 }
 
-/// Warnings about new shapes that have no price, in a pool that had prices.
+/// Returns a warning for each added shape without a price, if the pool had prices before.
 pub(super) fn unpriced(pool: &str, old: &v1::Provisioning, new: &v1::Provisioning) -> Vec<String> {
     let had_prices = old.shapes.iter().any(|shape| shape.price_micros.is_some());
-    let added = new.shapes.iter().filter(|it| old.shapes.iter().all(|old| old.name != it.name));
+    let is_added =
+        |shape: &&v1::ShapeChoice| old.shapes.iter().all(|old_shape| old_shape.name != shape.name);
+    let added_shapes = new.shapes.iter().filter(is_added);
     let warning = |shape: &v1::ShapeChoice| {
         format!(
             "warning: shape {} has no price, so its machines are missing from the cost\n  fix: \
@@ -119,10 +133,10 @@ pub(super) fn unpriced(pool: &str, old: &v1::Provisioning, new: &v1::Provisionin
             quoted(&format!("{}=PRICE", shape.name))
         )
     };
-    added.filter(|shape| had_prices && shape.price_micros.is_none()).map(warning).collect()
+    added_shapes.filter(|shape| had_prices && shape.price_micros.is_none()).map(warning).collect()
 }
 
-/// The first flag of managed pools that is named.
+/// Returns the first flag for managed pools that is given, if any.
 fn first_flag(args: &ProvisioningArgs) -> Option<&'static str> {
     let flags = [
         (args.provider.is_some(), "--provider"),
@@ -147,10 +161,11 @@ fn first_flag(args: &ProvisioningArgs) -> Option<&'static str> {
         (args.keep_at_most.is_some(), "--keep-at-most"),
         (args.reset_backoff, "--reset-backoff"),
     ];
-    flags.into_iter().find(|(is_named, _)| *is_named).map(|(_, flag)| flag)
+    flags.into_iter().find(|(is_given, _)| *is_given).map(|(_, flag)| flag)
 }
 
-/// The settings of a pool that gets its first provider. `flag` is one of the named flags.
+/// Returns the default settings of a pool that gets its first provider. `flag` is one of the given
+/// flags, for the error if `--provider` is missing.
 fn defaults(pool: &str, flag: &str, args: &ProvisioningArgs) -> Result<v1::Provisioning, Failure> {
     if args.provider.is_none() {
         return Err(Failure::usage(
@@ -171,24 +186,24 @@ fn defaults(pool: &str, flag: &str, args: &ProvisioningArgs) -> Result<v1::Provi
 fn check_sizes(settings: &v1::Provisioning, args: &ProvisioningArgs) -> Result<(), Failure> {
     let min = settings.min;
     let max = settings.max;
-    let most = match args.max {
+    let max_description = match args.max {
         Some(_) => format!("--max {max}"),
         None => format!("the pool's maximum of {max}"),
     };
     if min > max && args.min.is_none() {
-        let message = format!("{most} is below the pool's minimum of {min}");
+        let message = format!("{max_description} is below the pool's minimum of {min}");
         return Err(Failure::usage(message, format!("add --min {max} or less")));
     }
     for (flag, count) in [("--min", min), ("--initial", args.initial.unwrap_or(0))] {
         if count > max {
             let fix = format!("give --max {count} or more, or lower {flag}");
-            return Err(Failure::usage(format!("{flag} {count} exceeds {most}"), fix));
+            return Err(Failure::usage(format!("{flag} {count} exceeds {max_description}"), fix));
         }
     }
     Ok(())
 }
 
-/// The entries of a list such as `a, b,`, each of which may occur once.
+/// Returns the trimmed, nonempty entries of a list such as `a, b,`. Rejects duplicates.
 fn names(flag: &str, list: &[String]) -> Result<Vec<String>, Failure> {
     let mut names: Vec<String> = Vec::new();
     for name in list.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
@@ -200,19 +215,19 @@ fn names(flag: &str, list: &[String]) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-/// The shapes with `--shape`, `--price` and `--resources` applied. A shape that stays in the list
-/// keeps its price and resources.
+/// Returns the `current` shapes with `--shape`, `--price`, `--fallback-price` and `--resources`
+/// applied. A shape that stays in the list keeps its price and resources.
 fn shapes(
-    present: Vec<v1::ShapeChoice>,
+    current: Vec<v1::ShapeChoice>,
     args: &ProvisioningArgs,
 ) -> Result<Vec<v1::ShapeChoice>, Failure> {
-    let choice = |name: String| {
-        let kept = present.iter().find(|shape| shape.name == name).cloned();
-        kept.unwrap_or(v1::ShapeChoice { name, ..v1::ShapeChoice::default() })
+    let current_or_new_shape = |name: String| {
+        let existing = current.iter().find(|shape| shape.name == name).cloned();
+        existing.unwrap_or(v1::ShapeChoice { name, ..v1::ShapeChoice::default() })
     };
     let mut shapes: Vec<v1::ShapeChoice> = match &args.shape {
-        Some(list) => names("--shape", list)?.into_iter().map(choice).collect(),
-        None => present.clone(),
+        Some(list) => names("--shape", list)?.into_iter().map(current_or_new_shape).collect(),
+        None => current.clone(),
     };
     if shapes.is_empty() {
         return Err(Failure::usage(
@@ -221,56 +236,64 @@ fn shapes(
         ));
     }
     for text in &args.price {
-        for (shape, amount) in prices(text) {
-            let price = (amount != "none").then(|| price(amount)).transpose()?;
-            select(&mut shapes, "--price", shape)?.for_each(|shape| shape.price_micros = price);
+        for (shape_name, amount) in prices(text) {
+            let price_micros = (amount != "none").then(|| price(amount)).transpose()?;
+            select(&mut shapes, "--price", shape_name)?
+                .for_each(|shape| shape.price_micros = price_micros);
         }
     }
-    for (shape, amount) in args.fallback_price.iter().flat_map(|text| prices(text)) {
-        let price = (amount != "none").then(|| price(amount)).transpose()?;
-        select(&mut shapes, "--fallback-price", shape)?
-            .for_each(|it| it.fallback_price_micros = price);
+    for (shape_name, amount) in args.fallback_price.iter().flat_map(|text| prices(text)) {
+        let price_micros = (amount != "none").then(|| price(amount)).transpose()?;
+        select(&mut shapes, "--fallback-price", shape_name)?
+            .for_each(|shape| shape.fallback_price_micros = price_micros);
     }
     for text in &args.resources {
-        // A shape's name may contain a colon, and a key cannot.
+        // Split at the last colon before the first `=`: a shape's name may contain a colon, but a
+        // key cannot.
         let colon = text[..text.find('=').unwrap_or(text.len())].rfind(':');
-        let (shape, list) =
-            colon.map_or((None, &text[..]), |at| (Some(&text[..at]), &text[at + 1..]));
-        let given = (list != "none").then(|| resources(list)).transpose()?;
-        if given.is_some() && shape.is_none() && shapes.len() > 1 {
+        let (shape_name, resource_list) = match colon {
+            Some(index) => (Some(&text[..index]), &text[index + 1..]),
+            None => (None, text.as_str()),
+        };
+        let shape_resources =
+            (resource_list != "none").then(|| resources(resource_list)).transpose()?;
+        if shape_resources.is_some() && shape_name.is_none() && shapes.len() > 1 {
             let message = format!("--resources {text:?} names no shape, and the pool has several");
             let example = quoted(&format!("{}:{text}", shapes[0].name));
             return Err(Failure::usage(message, format!("write --resources {example}")));
         }
-        select(&mut shapes, "--resources", shape)?.for_each(|it| it.resources.clone_from(&given));
+        select(&mut shapes, "--resources", shape_name)?
+            .for_each(|shape| shape.resources.clone_from(&shape_resources));
     }
     Ok(shapes)
 }
 
-/// The shape with this name, or all shapes without a name.
+/// Returns the shape with this name, or all shapes if `name` is `None`.
 fn select<'a>(
     shapes: &'a mut [v1::ShapeChoice],
     flag: &str,
     name: Option<&'a str>,
 ) -> Result<impl Iterator<Item = &'a mut v1::ShapeChoice> + use<'a>, Failure> {
     if let Some(name) = name.filter(|name| shapes.iter().all(|shape| shape.name != *name)) {
-        let known: Vec<&str> = shapes.iter().map(|shape| shape.name.as_str()).collect();
+        let shape_names: Vec<&str> = shapes.iter().map(|shape| shape.name.as_str()).collect();
         let message = format!("{flag} names the shape {name:?}, which the pool does not have");
-        return Err(Failure::usage(message, format!("use one of {}", known.join(", "))));
+        return Err(Failure::usage(message, format!("use one of {}", shape_names.join(", "))));
     }
     Ok(shapes.iter_mut().filter(move |shape| name.is_none_or(|name| shape.name == name)))
 }
 
 /// Splits `a=1,b=2` into shapes and amounts. Any other text is one amount for all shapes.
 fn prices(text: &str) -> Vec<(Option<&str>, &str)> {
-    let named = text.split(',').map(|part| part.rsplit_once('='));
-    let named = named.map(|pair| pair.map(|(shape, amount)| (Some(shape.trim()), amount.trim())));
-    named.collect::<Option<_>>().unwrap_or_else(|| vec![(None, text.trim())])
+    let pairs = text.split(',').map(|part| part.rsplit_once('='));
+    let shape_prices =
+        pairs.map(|pair| pair.map(|(shape, amount)| (Some(shape.trim()), amount.trim())));
+    shape_prices.collect::<Option<_>>().unwrap_or_else(|| vec![(None, text.trim())])
 }
 
 /// Parses an hourly price such as `3.06`, `$3.06` or `3.06 EUR/h` into millionths.
 fn price(text: &str) -> Result<u64, Failure> {
-    let invalid = |why: &str, fix: &str| Failure::usage(format!("--price {text:?}: {why}"), fix);
+    let invalid =
+        |reason: &str, fix: &str| Failure::usage(format!("--price {text:?}: {reason}"), fix);
     let (amount, period) = text.split_once('/').unwrap_or((text, "h"));
     if !["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()) {
         return Err(invalid("not a price per hour", "give the price of one machine-hour"));
@@ -293,43 +316,48 @@ fn price(text: &str) -> Result<u64, Failure> {
 /// Parses `cpus=8,memory=64GiB,gpus=1`.
 fn resources(list: &str) -> Result<v1::ShapeResources, Failure> {
     let example = "write for example cpus=96,memory=1TiB,gpus=8,gpu-model=h100";
-    let mut found = v1::ShapeResources::default();
+    let mut parsed = v1::ShapeResources::default();
     let mut amounts = v1::ResourceAmounts::default();
     for entry in list.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let invalid = |why: &dyn std::fmt::Display| {
-            Failure::usage(format!("--resources {entry:?}: {why}"), example)
+        let invalid = |reason: &dyn std::fmt::Display| {
+            Failure::usage(format!("--resources {entry:?}: {reason}"), example)
         };
         let (key, value) = entry.split_once('=').ok_or_else(|| invalid(&"missing ="))?;
         let value = value.trim();
-        let bytes = || value.parse::<Bytes>().map(|bytes| bytes.0).map_err(|why| invalid(&why));
+        let parse_bytes =
+            || value.parse::<Bytes>().map(|Bytes(bytes)| bytes).map_err(|reason| invalid(&reason));
         match key.trim().replace('_', "-").as_str() {
             "cpus" => {
-                amounts.cpu_milli = value.parse::<Cpus>().map_err(|why| invalid(&why))?.0.into();
+                let Cpus(cpu_milli) = value.parse::<Cpus>().map_err(|reason| invalid(&reason))?;
+                amounts.cpu_milli = cpu_milli.into();
             }
-            "memory" => amounts.memory_bytes = bytes()?,
-            "disk" => amounts.disk_bytes = bytes()?,
-            "gpus" => found.gpus = value.parse::<u16>().map_err(|why| invalid(&why))?.into(),
-            "gpu-model" => found.gpu_model = model_name(value),
-            "gpu-memory" => found.gpu_memory_bytes = bytes()?,
-            other => {
-                let fix = match nearest(other, RESOURCE_KEYS.into_iter()) {
+            "memory" => amounts.memory_bytes = parse_bytes()?,
+            "disk" => amounts.disk_bytes = parse_bytes()?,
+            "gpus" => parsed.gpus = value.parse::<u16>().map_err(|reason| invalid(&reason))?.into(),
+            "gpu-model" => parsed.gpu_model = model_name(value),
+            "gpu-memory" => parsed.gpu_memory_bytes = parse_bytes()?,
+            unknown_key => {
+                let fix = match nearest(unknown_key, RESOURCE_KEYS.into_iter()) {
                     Some(key) => format!("did you mean {key}?"),
                     None => format!("use {}", RESOURCE_KEYS.join(", ")),
                 };
-                return Err(Failure::usage(format!("--resources: unknown key {other:?}"), fix));
+                return Err(Failure::usage(
+                    format!("--resources: unknown key {unknown_key:?}"),
+                    fix,
+                ));
             }
         }
     }
-    let describes_gpus = !found.gpu_model.is_empty() || found.gpu_memory_bytes > 0;
-    let missing = [
+    let describes_gpus = !parsed.gpu_model.is_empty() || parsed.gpu_memory_bytes > 0;
+    let required_keys = [
         (amounts.cpu_milli == 0, "cpus"),
         (amounts.memory_bytes == 0, "memory"),
-        (found.gpus == 0 && describes_gpus, "gpus"),
-        (found.gpus > 0 && found.gpu_model.is_empty(), "gpu-model"),
+        (parsed.gpus == 0 && describes_gpus, "gpus"),
+        (parsed.gpus > 0 && parsed.gpu_model.is_empty(), "gpu-model"),
     ];
-    match missing.into_iter().find(|(is_missing, _)| *is_missing) {
+    match required_keys.into_iter().find(|(is_missing, _)| *is_missing) {
         Some((_, key)) => Err(Failure::usage(format!("--resources {list:?} lacks {key}"), example)),
-        None => Ok(v1::ShapeResources { amounts: Some(amounts), ..found }),
+        None => Ok(v1::ShapeResources { amounts: Some(amounts), ..parsed }),
     }
 }
 
