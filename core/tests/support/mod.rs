@@ -1,5 +1,5 @@
 //! A test cluster without I/O: applies commands to a `State` as a coordinator would, and audits the
-//! state after each command.
+//! state after each command. Also has builders of inventories and compiled jobs.
 
 #![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)]
 
@@ -19,9 +19,11 @@ use yard_core::retry::RetryPolicy;
 use yard_core::state::State;
 
 pub const GIB: u64 = 1 << 30;
+/// The initial difference between the wall clock and the cluster time.
 const WALL_OFFSET_MS: u64 = 1_800_000_000_000;
 
-/// A request to raise the feature level, for a cluster without coordinators.
+/// A request to raise the feature level. It lists no supporting coordinators, so it is accepted
+/// only if the state has none.
 pub fn raise_to(level: u32) -> Raise {
     let level = FeatureLevel(level);
     Raise { level, version: "0.1.0".into(), understood_by: Default::default() }
@@ -30,13 +32,18 @@ pub fn raise_to(level: u32) -> Raise {
 /// A cluster's state and clock. The test acts as the leader, the users and the agents.
 pub struct Lab {
     pub state: State,
+    /// The cluster time that the next command is stamped with.
     pub now_ms: u64,
     /// How far the wall clock is ahead of the cluster time.
     pub wall_offset_ms: u64,
     pub admin: PrincipalId,
+    /// The pool that new nodes join.
     pub pool: PoolId,
+    /// The queue of new jobs.
     pub queue: QueueId,
+    /// The workspace of new jobs.
     pub workspace: WorkspaceId,
+    /// The leader that the next command is stamped with.
     pub leader: LeaderId,
     /// The result of the last command.
     pub last: Option<Applied>,
@@ -45,6 +52,7 @@ pub struct Lab {
     /// If `Some`, each applied command is appended to it.
     pub log: Option<Vec<(LogIndex, Envelope, Command)>>,
     last_request_id: u128,
+    /// The sequence number of each node's last report.
     sequences: BTreeMap<NodeId, u64>,
 }
 
@@ -56,7 +64,7 @@ impl Lab {
 
     /// A fresh cluster at the given feature level.
     pub fn at_level(level: FeatureLevel) -> Lab {
-        let mut lab = Lab {
+        let mut test_cluster = Lab {
             state: State::default(),
             now_ms: 1_000,
             wall_offset_ms: WALL_OFFSET_MS,
@@ -71,18 +79,21 @@ impl Lab {
             last_request_id: 1,
             sequences: BTreeMap::new(),
         };
-        lab.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
+        test_cluster.ok(Actor::Leader, Command::Cluster(Cluster::LeaderStarted));
         let cluster = ClusterId::from_u128(7);
         let admin = "root-admin".to_string();
-        let initialise = Cluster::Initialise { cluster, admin, unix: Some("ada".into()) };
-        lab.ok(Actor::Leader, Command::Cluster(initialise));
-        for level in 1..=level.0 {
-            lab.ok(Actor::Leader, Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level))));
+        let initialize = Cluster::Initialise { cluster, admin, unix: Some("ada".into()) };
+        test_cluster.ok(Actor::Leader, Command::Cluster(initialize));
+        for level_number in 1..=level.0 {
+            test_cluster.ok(
+                Actor::Leader,
+                Command::Cluster(Cluster::RaiseFeatureLevel(raise_to(level_number))),
+            );
         }
-        lab
+        test_cluster
     }
 
-    /// Continues from an existing state.
+    /// A cluster that continues from an existing state, at the cluster time `now_ms`.
     pub fn of(state: State, now_ms: u64) -> Lab {
         let leader = state.leader.expect("the state has a leader");
         let pool = PoolId(0);
@@ -100,29 +111,36 @@ impl Lab {
             last: None,
             audit: true,
             log: None,
+            // Far above the request ids that the state may already have recorded.
             last_request_id: 1 << 64,
             sequences: BTreeMap::new(),
         }
     }
 
-    /// Applies a command.
-    pub fn apply(&mut self, actor: Actor, request: Option<RequestId>, command: Command) -> Applied {
-        let _ = self.apply_to_state(actor, request, &command);
+    /// Applies a command, whether it is accepted or refused.
+    pub fn apply(
+        &mut self,
+        actor: Actor,
+        request_id: Option<RequestId>,
+        command: Command,
+    ) -> Applied {
+        let _ = self.apply_to_state(actor, request_id, &command);
         self.last.clone().expect("a command was applied")
     }
 
+    /// Stamps, applies and logs a command, audits the state, and stores the result.
     fn apply_to_state(
         &mut self,
         actor: Actor,
-        request: Option<RequestId>,
+        request_id: Option<RequestId>,
         command: &Command,
     ) -> Result<Reply, Rejection> {
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: self.wall_offset_ms + self.now_ms };
-        let envelope = Envelope { actor, leader: self.leader, stamp, request };
-        let index = LogIndex(self.state.applied.0 + 1);
-        let applied = self.state.apply(index, &envelope, command);
+        let envelope = Envelope { actor, leader: self.leader, stamp, request: request_id };
+        let log_index = LogIndex(self.state.applied.0 + 1);
+        let applied = self.state.apply(log_index, &envelope, command);
         if let Some(log) = &mut self.log {
-            log.push((index, envelope, command.clone()));
+            log.push((log_index, envelope, command.clone()));
         }
         if self.audit {
             let violations = self.state.check();
@@ -157,21 +175,22 @@ impl Lab {
     }
 
     /// Advances the clock, and applies a tick so that due timers fire.
-    pub fn wait(&mut self, ms: u64) {
-        self.now_ms += ms;
+    pub fn wait(&mut self, duration_ms: u64) {
+        self.now_ms += duration_ms;
         self.ok(Actor::Leader, Command::Cluster(Cluster::Tick));
     }
 
-    /// Adds a node to the default pool. `gpus` has the model of each GPU.
-    pub fn join(&mut self, name: &str, cpus: u64, gpus: &[&str]) -> NodeId {
-        let secret = [7; 32];
+    /// Adds a node to the pool `self.pool`. `gpu_models` has one entry per GPU.
+    pub fn join(&mut self, name: &str, cpu_count: u64, gpu_models: &[&str]) -> NodeId {
+        let secret_sha256 = [7; 32];
         let token = TokenId::from_u128(self.state.nodes.records().next_id().0 as u128 + 1);
         let scope = Scope::Join(self.pool);
-        let add = Access::AddToken { token, secret_sha256: secret, scope, life_ms: 60_000 };
-        self.ok(self.user(), Command::Access(add));
-        let inventory = inventory(name, cpus, gpus, 1);
+        let add_token = Access::AddToken { token, secret_sha256, scope, life_ms: 60_000 };
+        self.ok(self.user(), Command::Access(add_token));
+        let boot_number = 1;
+        let inventory = inventory(name, cpu_count, gpu_models, boot_number);
         let name = name.to_string();
-        let join = NodeCommand::Join { token, secret_sha256: secret, name, inventory };
+        let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         match self.ok(Actor::Bearer, Command::Node(join)) {
             Reply::Node { node, .. } => node,
             other => panic!("{other:?}"),
@@ -181,8 +200,8 @@ impl Lab {
     /// Makes a node report `name` as its only capability.
     pub fn enable(&mut self, node: NodeId, name: &str) {
         let capability = Capability { name: name.into(), found: "".into(), lacks: None };
-        let facts = (*self.state.nodes[node].facts).clone();
-        let inventory = Inventory { capabilities: Some([capability].into()), ..facts };
+        let old_inventory = (*self.state.nodes[node].facts).clone();
+        let inventory = Inventory { capabilities: Some([capability].into()), ..old_inventory };
         self.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
     }
 
@@ -194,11 +213,11 @@ impl Lab {
 
     /// Submits a job that must be accepted.
     #[track_caller]
-    pub fn submit(&mut self, plan: JobPlan) -> JobId {
-        let request = self.request();
-        let submit = self.submission(plan);
-        let command = Command::Job(JobCommand::Submit(Box::new(submit)));
-        match self.apply(self.user(), Some(request), command).reply {
+    pub fn submit(&mut self, compiled: JobPlan) -> JobId {
+        let request_id = self.request();
+        let submission = self.submission(compiled);
+        let command = Command::Job(JobCommand::Submit(Box::new(submission)));
+        match self.apply(self.user(), Some(request_id), command).reply {
             Ok(Reply::Job(job)) => job,
             other => panic!("{other:?}"),
         }
@@ -206,10 +225,10 @@ impl Lab {
 
     /// Submits a job as `actor`. The job must be accepted.
     #[track_caller]
-    pub fn submit_as(&mut self, actor: Actor, plan: JobPlan) -> JobId {
-        let request = self.request();
-        let command = Command::Job(JobCommand::Submit(Box::new(self.submission(plan))));
-        match self.apply(actor, Some(request), command).reply {
+    pub fn submit_as(&mut self, actor: Actor, compiled: JobPlan) -> JobId {
+        let request_id = self.request();
+        let command = Command::Job(JobCommand::Submit(Box::new(self.submission(compiled))));
+        match self.apply(actor, Some(request_id), command).reply {
             Ok(Reply::Job(job)) => job,
             other => panic!("{other:?}"),
         }
@@ -218,18 +237,18 @@ impl Lab {
     /// Adds a user with these roles.
     #[track_caller]
     pub fn add_user(&mut self, name: &str, grants: Vec<Grant>) -> Actor {
-        let add = Access::AddUser { name: name.into(), unix: None, grants };
-        match self.ok(self.user(), Command::Access(add)) {
+        let add_user = Access::AddUser { name: name.into(), unix: None, grants };
+        match self.ok(self.user(), Command::Access(add_user)) {
             Reply::Made(Object::User(user)) => Actor::User(user),
             other => panic!("{other:?}"),
         }
     }
 
-    /// A submission of `plan` to the lab's workspace and queue.
-    pub fn submission(&self, plan: JobPlan) -> Submit {
+    /// A submission of the job to `self.workspace` and `self.queue`.
+    pub fn submission(&self, compiled: JobPlan) -> Submit {
         let workspace = self.workspace;
         let queue = self.queue;
-        Submit { workspace, queue, experiment: None, plan, spec: "{}".into() }
+        Submit { workspace, queue, experiment: None, plan: compiled, spec: "{}".into() }
     }
 
     /// Applies a job command as the administrator. The command must be accepted.
@@ -238,19 +257,23 @@ impl Lab {
         self.ok(self.user(), Command::Job(command))
     }
 
+    /// Cancels these tasks of a job, or the whole job if `tasks` is `None`, as the administrator.
     #[track_caller]
     pub fn cancel(&mut self, job: JobId, tasks: Option<TaskRange>) {
         self.job(JobCommand::Cancel { job, tasks, reason: String::new() });
     }
 
-    /// Places tasks of a job, with one share of group 0 on each node and no GPUs.
+    /// Places tasks of a job, with one assignment of group 0 on each node and no GPUs. The
+    /// placement must be accepted.
     #[track_caller]
     pub fn place(&mut self, job: JobId, tasks: TaskRange, nodes: &[NodeId]) -> AllocationId {
-        let share = |node: &NodeId| ShareChoice { node: *node, group: 0, gpus: GpuGrant::NONE };
-        let shares = nodes.iter().map(share).collect();
-        self.try_place(Placement { job, tasks: vec![tasks], shares }).unwrap()
+        let assignment_on =
+            |node: &NodeId| ShareChoice { node: *node, group: 0, gpus: GpuGrant::NONE };
+        let assignments = nodes.iter().map(assignment_on).collect();
+        self.try_place(Placement { job, tasks: vec![tasks], shares: assignments }).unwrap()
     }
 
+    /// Commits a plan with this one placement, and returns the result of the placement.
     pub fn try_place(&mut self, placement: Placement) -> Result<AllocationId, Rejection> {
         let plan = Plan { placements: vec![placement], ..Plan::default() };
         match self.ok(Actor::Leader, Command::Plan(plan)) {
@@ -266,7 +289,7 @@ impl Lab {
         self.ok(Actor::Node(node), command)
     }
 
-    /// Builds the command for [`Lab::report`], with the node's next sequence number.
+    /// Builds the command for [`TestCluster::report`], with the node's next sequence number.
     pub fn report_of(
         &mut self,
         node: NodeId,
@@ -279,30 +302,35 @@ impl Lab {
         Command::Report(NodeReport { node, reports })
     }
 
+    /// Takes the sequence number for the node's next report.
     pub fn next_sequence(&mut self, node: NodeId) -> Sequence {
         let sequence = self.sequences.entry(node).or_insert(0);
         *sequence += 1;
         Sequence(*sequence)
     }
 
-    /// Reports that the next `count` tasks of a chain, or a node's share of a gang, have started.
+    /// Reports that the next `task_count` tasks of a chain, or a node's assignment of a gang, have
+    /// started.
     #[track_caller]
-    pub fn start(&mut self, node: NodeId, allocation: AllocationId, count: u32) {
+    pub fn start(&mut self, node: NodeId, allocation: AllocationId, task_count: u32) {
         let record = &self.state.allocations[allocation];
-        let from = if record.shares.len() == 1 { record.started } else { 0 };
-        let chain = record.chain.slice(from, from + count);
-        self.report(node, allocation, ReportKind::Started(chain));
+        let is_single_node = record.shares.len() == 1;
+        let first_position = if is_single_node { record.started } else { 0 };
+        let started_tasks = record.chain.slice(first_position, first_position + task_count);
+        self.report(node, allocation, ReportKind::Started(started_tasks));
     }
 
-    /// Reports that the next task of a chain, or a node's share of a gang, has exited.
+    /// Reports that the next task of a chain, or a node's assignment of a gang, has exited.
     #[track_caller]
     pub fn exit(&mut self, node: NodeId, allocation: AllocationId, cause: ExitCause) {
-        let (index, attempt) = self.state.allocations[allocation].left().tasks().next().unwrap();
-        let link = ChainLink { tasks: TaskRange::one(index), attempt };
+        let (task_index, attempt) =
+            self.state.allocations[allocation].left().tasks().next().unwrap();
+        let link = ChainLink { tasks: TaskRange::one(task_index), attempt };
         let exit = Exit { link, cause, status: None, rank: None };
         self.report(node, allocation, ReportKind::Exited(vec![exit]));
     }
 
+    /// Reports that no process of the node's assignment remains.
     #[track_caller]
     pub fn reap(&mut self, node: NodeId, allocation: AllocationId) {
         self.report(node, allocation, ReportKind::Reaped);
@@ -320,11 +348,11 @@ impl Lab {
     pub fn lose(&mut self, node: NodeId) {
         let lease = self.state.nodes[node].lease;
         let membership = self.state.membership.id;
-        let lost = yard_core::lease::Lost { node, lease, membership };
-        self.ok(Actor::Leader, Command::Node(NodeCommand::Lost(lost)));
+        let mark_lost = yard_core::lease::Lost { node, lease, membership };
+        self.ok(Actor::Leader, Command::Node(NodeCommand::Lost(mark_lost)));
     }
 
-    /// Commits that an unreachable node has returned.
+    /// Commits that an unreachable node is reachable again.
     pub fn bring_back(&mut self, node: NodeId) {
         let lease = self.state.nodes[node].lease;
         self.ok(Actor::Leader, Command::Node(NodeCommand::Returned { node, lease }));
@@ -340,14 +368,15 @@ impl Lab {
         let states = self.state.jobs[job]
             .tasks
             .iter()
-            .map(|(run, status)| format!("{run}:{}", status.phase.state()));
+            .map(|(range, status)| format!("{range}:{}", status.phase.state()));
         states.collect::<Vec<_>>().join(" ")
     }
 }
 
-/// The inventory of a node with 4 GiB of memory per CPU and 80 GiB per GPU.
-pub fn inventory(name: &str, cpus: u64, gpus: &[&str], boot: u128) -> Inventory {
-    let device = |(position, model): (usize, &&str)| GpuDevice {
+/// The inventory of a node with 4 GiB of memory per CPU and 80 GiB per GPU. `gpu_models` has one
+/// entry per GPU, and `boot_number` becomes the boot id.
+pub fn inventory(name: &str, cpu_count: u64, gpu_models: &[&str], boot_number: u128) -> Inventory {
+    let to_device = |(position, model): (usize, &&str)| GpuDevice {
         uuid: format!("GPU-{name}-{position}"),
         model: (*model).to_string(),
         memory: Bytes(80 * GIB),
@@ -355,13 +384,13 @@ pub fn inventory(name: &str, cpus: u64, gpus: &[&str], boot: u128) -> Inventory 
         healthy: true,
     };
     Inventory {
-        boot: BootId::from_u128(boot),
+        boot: BootId::from_u128(boot_number),
         amounts: Amounts {
-            cpu_milli: cpus * 1000,
-            memory_bytes: cpus * 4 * GIB,
+            cpu_milli: cpu_count * 1000,
+            memory_bytes: cpu_count * 4 * GIB,
             disk_bytes: 100 * GIB,
         },
-        devices: gpus.iter().enumerate().map(device).collect(),
+        devices: gpu_models.iter().enumerate().map(to_device).collect(),
         labels: vec![("rack".into(), "r1".into())],
         address: name.into(),
         version: "0.1.0".into(),
@@ -374,7 +403,8 @@ pub fn inventory(name: &str, cpus: u64, gpus: &[&str], boot: u128) -> Inventory 
     }
 }
 
-/// A job's report of a checkpoint at `step`.
+/// A job's report of a checkpoint at `step`. `answers_stop` is whether the job saved it in response
+/// to a planned stop.
 pub fn checkpoint(step: u64, answers_stop: bool) -> ReportKind {
     let uri = format!("/c/{step}").into();
     ReportKind::Checkpoint(CheckpointReport { number: step, uri, step, answers_stop })
@@ -416,46 +446,48 @@ pub fn single() -> JobPlan {
     }
 }
 
-/// A gang of `nodes` nodes with `cpus` CPUs each.
-pub fn gang(nodes: u32, cpus: u64) -> JobPlan {
-    let mut plan = single();
-    plan.shape.groups = vec![group(nodes, cpus)];
-    plan
+/// A gang of `node_count` nodes with `cpu_count` CPUs each.
+pub fn gang(node_count: u32, cpu_count: u64) -> JobPlan {
+    let mut compiled = single();
+    compiled.shape.groups = vec![group(node_count, cpu_count)];
+    compiled
 }
 
-/// An array of `len` tasks, each on one node with one CPU.
-pub fn array(len: u32) -> JobPlan {
-    let tasks = TaskRange { first: 0, len };
+/// An array of `task_count` tasks, each on one node with one CPU.
+pub fn array(task_count: u32) -> JobPlan {
+    let tasks = TaskRange { first: 0, len: task_count };
     let array = Some(Array { tasks, running_max: None, failures_max: None, shown: Vec::new() });
     JobPlan { array, ..single() }
 }
 
-/// A single-node job with `count` GPUs.
-pub fn with_gpus(count: u16) -> JobPlan {
-    let mut plan = single();
-    plan.shape.groups[0].gpus = GpuRequest { count: GpuCount::Whole(count), ..GpuRequest::NONE };
-    plan
+/// A single-node job with `gpu_count` whole GPUs.
+pub fn with_gpus(gpu_count: u16) -> JobPlan {
+    let mut compiled = single();
+    compiled.shape.groups[0].gpus =
+        GpuRequest { count: GpuCount::Whole(gpu_count), ..GpuRequest::NONE };
+    compiled
 }
 
-pub fn group(nodes: u32, cpus: u64) -> Group {
+/// A group of `node_count` nodes, each with one rank, `cpu_count` CPUs and 1 GiB of memory.
+pub fn group(node_count: u32, cpu_count: u64) -> Group {
     Group {
         name: "main".into(),
-        nodes_min: nodes,
-        nodes_max: nodes,
+        nodes_min: node_count,
+        nodes_max: node_count,
         ranks_per_node: 1,
-        cpus: RequestedAmount::Exactly(cpus * 1000),
+        cpus: RequestedAmount::Exactly(cpu_count * 1000),
         memory: RequestedAmount::Exactly(GIB),
         disk: Bytes(0),
         gpus: GpuRequest::NONE,
     }
 }
 
-/// Whole devices by position.
+/// A grant of the whole GPUs at these positions in a node's inventory.
 pub fn devices(positions: impl IntoIterator<Item = usize>) -> GpuGrant {
     GpuGrant::whole(positions.into_iter().collect::<DeviceSet>())
 }
 
-/// Half of a device.
+/// A grant of half of the GPU at this position in a node's inventory.
 pub fn half(position: usize) -> GpuGrant {
     GpuGrant::part(position, GPU_PARTS / 2)
 }
