@@ -1,17 +1,18 @@
 //! Checks the lease rules in *every* state of small clusters: a model check whose transitions are
-//! made by the real automata.
+//! made by the real automata. `yard_core::lease` explains the protocol and its terms.
 //!
-//! The property: when `Lost` is committed, every process that ran under the lease is dead in real
-//! time, and that lease is never held again. The worlds below allow different events. In all of
-//! them, members acknowledge, refuse and promise at any time, and renewals are lost, delayed,
-//! duplicated and reordered. Time is unlimited, since all ages that no longer matter are treated as
-//! equal. The model is limited to three members, one membership change (through its joint phase),
-//! one lift and one loss.
+//! The safety property: when the loss of a node is committed, every process that ran under its
+//! lease is dead in real time, and that lease is never held again. Each test explores a few
+//! *worlds*: sets of parameters that allow different events. In all of them, members (coordinators)
+//! acknowledge, refuse and promise at any time, and renewals are lost, delayed, duplicated and
+//! reordered. Time is unlimited, since all ages beyond the longest wait are treated as equal. The
+//! model is limited to three members, one membership change (through its joint phase), one loss,
+//! and one *lift*: the commit of a new lease, which voids the promises about the old one.
 //!
-//! Takes about ten seconds without optimization. The automata run once per distinct member state,
-//! and the search takes the remaining time.
+//! The check takes about ten seconds without optimization. The automata run only once per distinct
+//! member state, so most of that time is the search.
 //!
-//! The same search must find a violation for each weaker rule.
+//! The same search must find a violation for each weakened rule.
 
 mod explore;
 mod oracle;
@@ -25,7 +26,8 @@ use yard_core::lease::times::DRIFT_PPM;
 /// The maximum clock drift per step.
 const DRIFT_MS: i64 = (STEP_MS * DRIFT_PPM / 1_000_000) as i64;
 
-/// Three members that crash and restart. The node's clock is slow, and the members' are fast.
+/// Three members that crash and restart, in a membership that never changes. The node's clock is
+/// slow, and the members' clocks are fast.
 fn steady() -> World {
     World {
         name: "steady",
@@ -42,50 +44,70 @@ fn steady() -> World {
     }
 }
 
-/// A change of the membership, without crashes.
-fn membership_change(name: &'static str, old: &[u64], new: &[u64]) -> World {
-    let configs =
-        vec![membership(0, old, None), membership(1, old, Some(new)), membership(2, new, None)];
-    World { name, configs, crashes: false, acks: Acks::Immediate, symmetric_members: 0, ..steady() }
+/// A change from `old_voters` to `new_voters` through the joint membership, without crashes.
+fn membership_change(name: &'static str, old_voters: &[u64], new_voters: &[u64]) -> World {
+    let memberships = vec![
+        membership(0, old_voters, None),
+        membership(1, old_voters, Some(new_voters)),
+        membership(2, new_voters, None),
+    ];
+    World {
+        name,
+        configs: memberships,
+        crashes: false,
+        acks: Acks::Immediate,
+        symmetric_members: 0,
+        ..steady()
+    }
 }
 
-/// Asserts that the property holds in `world`, and that all states named in `reached` occur.
-fn assert_safe(world: &World, reached: &[&str]) {
-    let report = explore(world);
-    println!("{}: {} states, {} transitions", world.name, report.states, report.transitions);
-    assert_eq!(report.violation, None, "{}", world.name);
-    for point in reached {
-        assert!(report.reached.contains(point), "{}: never {point}: {report:?}", world.name);
+/// Asserts that the safety property holds in `world`, and that the search reaches all the states of
+/// interest in `expected_states`.
+fn assert_safe(world: &World, expected_states: &[&str]) {
+    let exploration = explore(world);
+    println!(
+        "{}: {} states, {} transitions",
+        world.name, exploration.states, exploration.transitions
+    );
+    assert_eq!(exploration.violation, None, "{}", world.name);
+    for expected_state in expected_states {
+        assert!(
+            exploration.reached.contains(expected_state),
+            "{}: never {expected_state}: {exploration:?}",
+            world.name
+        );
     }
 }
 
 /// Asserts that the search finds a violation under the weakened rule.
 fn assert_violated(world: World, weakening: Weakening) {
     let world = World { weakening: Some(weakening), ..world };
-    let report = explore(&world);
-    let steps = report.violation.map(|steps| steps.len());
-    println!("{weakening:?} in {}: violated after {steps:?} steps", world.name);
-    assert!(steps.is_some(), "{weakening:?} goes unnoticed in {}", world.name);
+    let exploration = explore(&world);
+    let path_len = exploration.violation.map(|path| path.len());
+    println!("{weakening:?} in {}: violated after {path_len:?} steps", world.name);
+    assert!(path_len.is_some(), "{weakening:?} is not detected in {}", world.name);
 }
 
 #[test]
 fn the_property_holds_with_three_crashing_members() {
-    let reached = [
+    let expected_states = [
         "held while a member has promised",
         "renewed while a member restarts",
         "lost while a member still answers",
     ];
-    assert_safe(&steady(), &reached);
-    let fast = World {
+    assert_safe(&steady(), &expected_states);
+    let fast_node_clock = World {
         name: "steady, fast node",
         holder_drift_ms: DRIFT_MS,
         member_drift_ms: -DRIFT_MS,
         ..steady()
     };
-    assert_safe(&fast, &reached);
-    // Twice as many ages, so that majorities have members of differing ages.
-    let fine = World { name: "steady, fine", lease_steps: 2, acks: Acks::Immediate, ..steady() };
-    assert_safe(&fine, &reached);
+    assert_safe(&fast_node_clock, &expected_states);
+    // A lease of two steps allows more distinct ages, so the acks within a majority can differ in
+    // age.
+    let two_step_lease =
+        World { name: "steady, fine", lease_steps: 2, acks: Acks::Immediate, ..steady() };
+    assert_safe(&two_step_lease, &expected_states);
 }
 
 #[test]
@@ -111,15 +133,15 @@ fn the_property_holds_when_promises_are_lifted() {
 fn the_property_holds_when_the_only_member_is_replaced() {
     let expected_states = ["under old", "under joint", "under new", "a loss overtaken by a change"];
     assert_safe(&membership_change("1 to 2", &[1], &[2]), &expected_states);
-    let crashes = World {
+    let with_crashes = World {
         crashes: true,
         instant_disks: true,
         ..membership_change("1 to 2, crashes", &[1], &[2])
     };
-    assert_safe(&crashes, &expected_states);
-    let lift =
+    assert_safe(&with_crashes, &expected_states);
+    let with_lift =
         World { lifts: 1, instant_disks: true, ..membership_change("1 to 2, lift", &[1], &[2]) };
-    assert_safe(&lift, &["held under a lifted lease", "under joint", "under new"]);
+    assert_safe(&with_lift, &["held under a lifted lease", "under joint", "under new"]);
 }
 
 #[test]
@@ -146,7 +168,7 @@ fn the_property_holds_when_a_majority_is_removed() {
 #[test]
 fn weaker_rules_fail_without_a_change() {
     let world = World { acks: Acks::Immediate, instant_disks: true, ..steady() };
-    // `TimeAtReply` is unsafe only with delayed acks.
+    // `TimeAtAckArrival` is unsafe only with delayed acks.
     assert_violated(World { instant_disks: true, ..steady() }, Weakening::TimeAtReply);
     assert_violated(world.clone(), Weakening::OneAck);
     assert_violated(world.clone(), Weakening::NoRestartWait);

@@ -1,11 +1,12 @@
 //! The model's parameters, and the construction of the real automata from a model state.
 //!
-//! Real time advances in steps of [`STEP_MS`]. A state holds ages in steps, capped at
-//! [`World::expired_age`], at which all waits and leases have expired. The real [`LeaseGrantor`]
-//! and [`LeaseHolder`] are rebuilt from a state through their public functions, by replaying the
-//! events at those ages. Their decisions determine the next state. Since ages are capped, the
-//! number of states is finite although time is not.
+//! Real time advances in steps of [`STEP_MS`]. A state holds *ages*: the number of steps since an
+//! event, capped at [`World::expired_age`], at which all waits and leases have expired. The real
+//! [`LeaseGrantor`] and [`LeaseHolder`] are rebuilt from a state through their public functions, by
+//! replaying the events at those ages. Their decisions determine the next state. Since ages are
+//! capped, the number of states is finite although time is not.
 
+use super::oracle::PromiseReply;
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
 use yard_core::lease::{
@@ -20,16 +21,19 @@ pub(crate) const CONFIGS: usize = 3;
 const NODE: NodeId = NodeId(7);
 /// The step that is "now" whenever an automaton is built.
 const NOW: u64 = 100;
+/// How long after a deadline a kill may take to reach the last process.
+const KILL_DURATION_MS: u64 = 200;
 
 /// A deliberately unsafe variant of a rule. The model produces it by altering the automata's
 /// inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weakening {
-    /// The holder counts the lease from the arrival of the ack.
+    /// The holder counts the lease from the arrival of the ack, not from the sending of the
+    /// renewal.
     TimeAtReply,
     /// The holder accepts one ack in place of a majority.
     OneAck,
-    /// A restarted member skips the wait after its start.
+    /// A restarted member does not wait before it promises.
     NoRestartWait,
     /// A restarted member loses its promises.
     PromiseForgotten,
@@ -37,11 +41,11 @@ pub(crate) enum Weakening {
     NoPromise,
     /// The members and the holder ignore membership changes.
     MembershipIgnored,
-    /// A member does not wait after a change of the membership.
+    /// A member does not wait after a membership change before it promises.
     NoMembershipWait,
-    /// A member answers under a membership that it has only appended.
+    /// A member acknowledges renewals under a membership that it has appended but not applied.
     AnswersUnapplied,
-    /// Members wait only 98% of the lease duration.
+    /// Members wait only 98% of the lease duration before they promise.
     ShortWait,
 }
 
@@ -58,34 +62,40 @@ pub(crate) enum Acks {
 /// The state of one member: its process, its disk and its messages in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MemberState {
-    /// The ages of its last ack, of its start, and of the application of its membership.
+    /// The age of its last ack.
     pub(crate) answered: u8,
+    /// The age of the start of its process.
     pub(crate) started: u8,
+    /// The age of the application of its current membership.
     pub(crate) settled: u8,
-    /// The highest lease that it promised not to renew (0: none), the highest such promise on disk,
-    /// and the membership under which it made the promise that is not yet on disk.
+    /// The highest lease that it has promised not to renew, or 0 for none.
     pub(crate) promised: u8,
+    /// The highest lease whose promise is on its disk, or 0 for none.
     pub(crate) promised_on_disk: u8,
+    /// The index of the membership under which it made the promise that is not on disk yet.
     pub(crate) pending_config: u8,
-    /// Memberships under which the leader has its promise of the current lease, as bits.
+    /// One bit per membership: whether the leader has received this member's promise for the
+    /// current lease under that membership.
     pub(crate) votes_received: u8,
     /// Per membership, the age of the newest renewal whose ack the holder has received.
     pub(crate) acked_age: [u8; CONFIGS],
-    /// The age of the renewal whose ack is in flight.
+    /// The age of the renewal whose ack is in flight. The expired age means that there is none.
     pub(crate) ack_in_flight: u8,
-    /// The numbers of log entries that it has appended and applied.
+    /// The number of log entries that it has appended.
     pub(crate) appended: u8,
+    /// The number of log entries that it has applied.
     pub(crate) applied: u8,
 }
 
 /// An entry of the replicated log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Entry {
-    /// The next membership.
+    /// A change to the next membership of the world.
     Change,
-    /// `Lift` of the lease that is current there.
+    /// Replaces the lease that is current at this entry, which voids the promises about it.
     Lift,
-    /// `Lost` of the lease that is current there, voted under the membership of this number.
+    /// Marks the node `Lost` under the lease that is current at this entry. The value is the index
+    /// of the membership under which the members promised.
     Lost(u8),
 }
 
@@ -106,22 +116,31 @@ pub(crate) struct World {
     pub(crate) lease_steps: u64,
     /// The memberships in the order in which the log goes through them.
     pub(crate) configs: Vec<Membership>,
-    /// Clock drift, in milliseconds per [`STEP_MS`].
+    /// The drift of the node's clock, in milliseconds per [`STEP_MS`].
     pub(crate) holder_drift_ms: i64,
+    /// The drift of the members' clocks, in milliseconds per [`STEP_MS`].
     pub(crate) member_drift_ms: i64,
     pub(crate) crashes: bool,
+    /// The maximum number of `Lift` entries in the log.
     pub(crate) lifts: u8,
     pub(crate) acks: Acks,
     /// Whether disk writes complete, and members apply committed entries, immediately.
     pub(crate) instant_disks: bool,
-    /// The number of leading members that have the same role in every membership.
+    /// How many members, counted from the first, have the same role in every membership. States
+    /// that differ only in the order of these members are treated as equal.
     pub(crate) symmetric_members: usize,
     pub(crate) weakening: Option<Weakening>,
 }
 
-pub(crate) fn membership(index: u64, voters: &[u64], joint: Option<&[u64]>) -> Membership {
-    let set = |ids: &[u64]| -> BTreeSet<MemberId> { ids.iter().copied().map(MemberId).collect() };
-    Membership { id: MembershipId(LogIndex(index)), voters: set(voters), joint: joint.map(set) }
+/// The membership at `log_index`. With `new_voters`, it is a joint one.
+pub(crate) fn membership(log_index: u64, voters: &[u64], new_voters: Option<&[u64]>) -> Membership {
+    let id_set =
+        |ids: &[u64]| -> BTreeSet<MemberId> { ids.iter().copied().map(MemberId).collect() };
+    Membership {
+        id: MembershipId(LogIndex(log_index)),
+        voters: id_set(voters),
+        joint: new_voters.map(id_set),
+    }
 }
 
 impl World {
@@ -130,9 +149,10 @@ impl World {
         self.lease_steps as u8 + 1
     }
 
-    /// Whether the member ever votes.
-    pub(crate) fn takes_part(&self, member: u8) -> bool {
-        self.configs.iter().any(|config| config.is_voter(MemberId(u64::from(member) + 1)))
+    /// Whether the member is a voter in any membership.
+    pub(crate) fn takes_part(&self, member_index: u8) -> bool {
+        let member = MemberId(u64::from(member_index) + 1);
+        self.configs.iter().any(|membership| membership.is_voter(member))
     }
 
     pub(crate) fn is(&self, weakening: Weakening) -> bool {
@@ -141,13 +161,16 @@ impl World {
 
     /// The age that a member assigns to a membership that it has just applied.
     pub(crate) fn age_of_new_membership(&self) -> u8 {
-        let no_wait = self.is(Weakening::NoMembershipWait) || self.is(Weakening::MembershipIgnored);
-        if no_wait { self.expired_age() } else { 0 }
+        let skips_wait =
+            self.is(Weakening::NoMembershipWait) || self.is(Weakening::MembershipIgnored);
+        if skips_wait { self.expired_age() } else { 0 }
     }
 
+    /// The lease times that the holder uses.
     fn times(&self) -> LeaseTimes {
         let lease_ms = self.lease_steps * STEP_MS;
-        LeaseTimes::new(lease_ms, lease_ms / 6, 200).unwrap()
+        let renew_interval_ms = lease_ms / 6;
+        LeaseTimes::new(lease_ms, renew_interval_ms, KILL_DURATION_MS).unwrap()
     }
 
     /// The lease times that the members use.
@@ -156,13 +179,16 @@ impl World {
             return self.times();
         }
         let wait_ms = self.lease_steps * STEP_MS * 98 / 100;
-        let short = (1..wait_ms).rev().find_map(|lease_ms| {
-            let times = LeaseTimes::new(lease_ms, lease_ms / 6, 1).ok()?;
+        // Find a lease that is short enough for the real rule to yield exactly this wait.
+        let kill_duration_ms = 1;
+        let shortened_times = (1..wait_ms).rev().find_map(|lease_ms| {
+            let times = LeaseTimes::new(lease_ms, lease_ms / 6, kill_duration_ms).ok()?;
             (times.promise_wait_ms() == wait_ms).then_some(times)
         });
-        short.unwrap()
+        shortened_times.unwrap()
     }
 
+    /// The reading of a clock with this drift per step, `age` steps ago.
     fn clock_ms(drift_ms: i64, age: u8) -> u64 {
         (NOW - u64::from(age)) * (STEP_MS.checked_add_signed(drift_ms).unwrap())
     }
@@ -175,7 +201,7 @@ impl World {
         Self::clock_ms(self.holder_drift_ms, age)
     }
 
-    /// Applies a log, or the first part of one.
+    /// Applies a log or a log prefix, starting from lease 1 and the first membership.
     pub(crate) fn apply(&self, log: &[Entry]) -> Applied {
         let mut applied = Applied { lease: LeaseId(1), config: 0, lost: None };
         for entry in log {
@@ -185,17 +211,19 @@ impl World {
                     let lift = yard_core::lease::Lift { node: NODE, lease: applied.lease };
                     applied.lease = lift.next_lease(applied.lease).unwrap();
                 }
-                Entry::Lost(config) => {
-                    let voted = self.configs[usize::from(*config)].id;
-                    let lost = yard_core::lease::Lost {
+                Entry::Lost(membership_index) => {
+                    let voted_membership = self.configs[usize::from(*membership_index)].id;
+                    let mark_lost = yard_core::lease::Lost {
                         node: NODE,
                         lease: applied.lease,
-                        membership: voted,
+                        membership: voted_membership,
                     };
-                    let in_force = self.configs[usize::from(applied.config)].id;
-                    if let Some(next) = lost.next_lease(applied.lease, in_force) {
+                    let current_membership = self.configs[usize::from(applied.config)].id;
+                    if let Some(next_lease) =
+                        mark_lost.next_lease(applied.lease, current_membership)
+                    {
                         applied.lost = Some(applied.lease);
-                        applied.lease = next;
+                        applied.lease = next_lease;
                     }
                 }
             }
@@ -210,44 +238,48 @@ impl World {
         log: &[Entry],
     ) -> (LeaseGrantor, Option<Intent>) {
         let applied = self.apply(&log[..usize::from(member_state.applied)]);
-        let appended = self.apply(&log[..usize::from(member_state.appended)]).config;
-        let (config, latest) = match self.weakening {
+        let latest_index = self.apply(&log[..usize::from(member_state.appended)]).config;
+        // The indexes of the memberships that the grantor sees as applied and as appended.
+        let (applied_membership_index, appended_membership_index) = match self.weakening {
             Some(Weakening::MembershipIgnored) => (0, 0),
-            Some(Weakening::AnswersUnapplied) => (appended, appended),
-            Some(_) | None => (applied.config, appended),
+            Some(Weakening::AnswersUnapplied) => (latest_index, latest_index),
+            Some(_) | None => (applied.config, latest_index),
         };
-        let pending = (member_state.promised > member_state.promised_on_disk)
+        let pending_lease = (member_state.promised > member_state.promised_on_disk)
             .then_some(LeaseId(member_state.promised.into()));
-        let first = match pending {
+        let initial_index = match pending_lease {
             Some(_) => member_state.pending_config,
+            // The member applied its current membership after its start.
             None if member_state.settled < member_state.started => 0,
-            None => config,
+            None => applied_membership_index,
         };
-        let first = self.configs[usize::from(first)].clone();
-        let started_ms = self.member_ms(member_state.started);
-        let mut grantor = LeaseGrantor::new(MemberId(1), first, self.member_times(), started_ms);
-        if pending.is_none_or(|lease| lease == applied.lease) {
+        let initial_membership = self.configs[usize::from(initial_index)].clone();
+        let started_at_ms = self.member_ms(member_state.started);
+        let mut grantor =
+            LeaseGrantor::new(MemberId(1), initial_membership, self.member_times(), started_at_ms);
+        if pending_lease.is_none_or(|lease| lease == applied.lease) {
             self.replay_lease(&mut grantor, member_state, applied.lease);
         }
         if member_state.promised_on_disk > 0 {
             let lease = LeaseId(member_state.promised_on_disk.into());
             grantor.restore([PromiseRecord { node: NODE, lease }]);
         }
-        let intent = pending.map(|lease| {
+        let pending_promise = pending_lease.map(|lease| {
             grantor.lease_applied(NODE, lease);
-            // Use a much later time: the intent exists, so the member's wait had elapsed.
+            // The member did promise, so its wait had elapsed. A much later time reproduces that.
             match grantor.ask(NODE, lease, 2 * self.member_ms(0)) {
-                Judgement::Persist(intent) => intent,
+                Judgement::Persist(promise) => promise,
                 other => panic!("no intent in {member_state:?}: {other:?}"),
             }
         });
-        if pending.is_some_and(|lease| lease != applied.lease) {
+        if pending_lease.is_some_and(|lease| lease != applied.lease) {
             self.replay_lease(&mut grantor, member_state, applied.lease);
         }
-        let settled_ms = self.member_ms(member_state.settled);
-        grantor.membership_applied(self.configs[usize::from(config)].clone(), settled_ms);
-        grantor.membership_appended(self.configs[usize::from(latest)].id);
-        (grantor, intent)
+        let applied_at_ms = self.member_ms(member_state.settled);
+        let membership = self.configs[usize::from(applied_membership_index)].clone();
+        grantor.membership_applied(membership, applied_at_ms);
+        grantor.membership_appended(self.configs[usize::from(appended_membership_index)].id);
+        (grantor, pending_promise)
     }
 
     /// Replays the application of the lease, and the last ack if it is recent.
@@ -260,7 +292,7 @@ impl World {
         }
     }
 
-    /// A renewal as it was sent at this age.
+    /// The renewal that the holder sent `age` steps ago.
     pub(crate) fn renewal(&self, lease: LeaseId, age: u8) -> Renewal {
         let lease_ms = self.member_times().lease_ms();
         Renewal { node: NODE, lease, sent_ms: self.holder_ms(age), lease_ms }
@@ -278,83 +310,93 @@ impl World {
         let renewal = self.renewal(LeaseId(lease), age);
         let ack = grantor.on_renewal(&renewal, self.member_ms(0)).ok()?;
         assert_eq!(ack.sent_ms, renewal.sent_ms);
-        self.configs.iter().position(|config| *config == ack.membership).map(|index| index as u8)
+        let membership_index =
+            self.configs.iter().position(|membership| *membership == ack.membership);
+        membership_index.map(|index| index as u8)
     }
 
-    /// Requests a promise from the member. Returns `Ok` if the promise is on disk, `Err(true)` if
-    /// it must be written first, and `Err(false)` otherwise.
+    /// Requests a promise from the member, and returns its reply.
     pub(crate) fn ask(
         &self,
         member_state: &MemberState,
         log: &[Entry],
         lease: LeaseId,
-    ) -> Result<Promise, bool> {
+    ) -> PromiseReply {
         let (mut grantor, _) = self.grantor(member_state, log);
         match grantor.ask(NODE, lease, self.member_ms(0)) {
-            Judgement::Promised(promise) => Ok(promise),
-            Judgement::Persist(_) => Err(true),
+            Judgement::Promised(promise) => PromiseReply::Promised(self.config_of(&promise)),
+            Judgement::Persist(_) => PromiseReply::MustPersist,
             Judgement::Pending | Judgement::Heard { .. } | Judgement::OtherLease { .. } => {
-                Err(false)
+                PromiseReply::Refused
             }
         }
     }
 
-    /// The number of the membership that a promise names.
+    /// The index of the membership under which a promise was made.
     pub(crate) fn config_of(&self, promise: &Promise) -> u8 {
-        let index = self.configs.iter().position(|config| config.id == promise.membership);
+        let index = self.configs.iter().position(|membership| membership.id == promise.membership);
         index.unwrap() as u8
     }
 
-    /// The leader's vote under one membership.
+    /// The leader's vote on the loss of the lease, from the promises that it has received under one
+    /// membership.
     pub(crate) fn vote(
         &self,
         members: &[MemberState; MEMBERS],
         lease: LeaseId,
-        config: u8,
+        membership_index: u8,
     ) -> LossVote {
-        let membership = self.configs[usize::from(config)].clone();
-        let id = membership.id;
+        let membership = self.configs[usize::from(membership_index)].clone();
+        let membership_id = membership.id;
         let mut vote = LossVote::new(NODE, lease, membership);
         for (index, member_state) in members.iter().enumerate() {
             let member = MemberId(index as u64 + 1);
-            if member_state.votes_received & (1 << config) != 0 {
-                vote.on_promise(&Promise { member, node: NODE, lease, membership: id });
+            if member_state.votes_received & (1 << membership_index) != 0 {
+                vote.on_promise(&Promise { member, node: NODE, lease, membership: membership_id });
             } else {
-                vote.on_heard(member, 0);
+                let heartbeat_age_ms = 0;
+                vote.on_heard(member, heartbeat_age_ms);
             }
         }
         vote
     }
 
-    /// Rebuilds the node's automaton. `floor` is the age of the renewal that a majority had
-    /// acknowledged when the node switched from lease 1 to lease 2.
+    /// Rebuilds the node's automaton. `previous_lease_age` is the age of the last renewal that a
+    /// majority had acknowledged when the node switched from lease 1 to lease 2.
     pub(crate) fn holder(
         &self,
         members: &[MemberState; MEMBERS],
         lease: u8,
-        floor: u8,
+        previous_lease_age: u8,
     ) -> LeaseHolder {
         let mut holder = LeaseHolder::new(NODE, LeaseId(1), self.times());
         if lease > 1 {
-            if floor < self.expired_age() {
-                let sent_ms = holder.renewal(self.holder_ms(floor)).sent_ms;
+            if previous_lease_age < self.expired_age() {
+                let sent_at_ms = holder.renewal(self.holder_ms(previous_lease_age)).sent_ms;
+                let previous_lease = 1;
+                let membership_index = 0;
                 for member in 1..=MEMBERS as u64 {
-                    let ack = self.ack(member, 1, sent_ms, 0);
-                    holder.on_ack(&ack, sent_ms);
+                    let ack = self.ack(member, previous_lease, sent_at_ms, membership_index);
+                    holder.on_ack(&ack, sent_at_ms);
                 }
             }
             holder.succeed(LeaseId(u64::from(lease)), self.times());
         }
         for age in (0..self.expired_age()).rev() {
-            let sent_ms = holder.renewal(self.holder_ms(age)).sent_ms;
+            let sent_at_ms = holder.renewal(self.holder_ms(age)).sent_ms;
             for (index, member_state) in members.iter().enumerate() {
-                for config in 0..CONFIGS {
-                    if member_state.acked_age[config] == age {
-                        let ack = self.ack(index as u64 + 1, u64::from(lease), sent_ms, config);
-                        // Deliver it at its send time: at the current time, an older ack would be
-                        // too late.
-                        let votes = ack.membership.is_voter(ack.member);
-                        assert_eq!(holder.on_ack(&ack, sent_ms), votes, "{ack:?}");
+                for membership_index in 0..CONFIGS {
+                    if member_state.acked_age[membership_index] == age {
+                        let ack = self.ack(
+                            index as u64 + 1,
+                            u64::from(lease),
+                            sent_at_ms,
+                            membership_index,
+                        );
+                        // Deliver the ack at the time of its renewal: at the current time, the
+                        // holder would reject an older ack as too late.
+                        let is_voter = ack.membership.is_voter(ack.member);
+                        assert_eq!(holder.on_ack(&ack, sent_at_ms), is_voter, "{ack:?}");
                     }
                 }
             }
@@ -362,13 +404,20 @@ impl World {
         holder
     }
 
-    fn ack(&self, member: u64, lease: u64, sent_ms: u64, config: usize) -> Ack {
+    fn ack(&self, member: u64, lease: u64, sent_at_ms: u64, membership_index: usize) -> Ack {
         let membership = if self.is(Weakening::OneAck) {
+            // Each ack names a distinct membership in which its sender is the only voter.
             membership(100 + member, &[member], None)
         } else {
-            self.configs[config].clone()
+            self.configs[membership_index].clone()
         };
-        Ack { member: MemberId(member), node: NODE, lease: LeaseId(lease), sent_ms, membership }
+        Ack {
+            member: MemberId(member),
+            node: NODE,
+            lease: LeaseId(lease),
+            sent_ms: sent_at_ms,
+            membership,
+        }
     }
 
     /// Whether the holder may act on its lease now.
@@ -378,15 +427,17 @@ impl World {
 
     /// Whether all processes under the lease are dead: the deadline and the kill time have passed.
     pub(crate) fn killed(&self, holder: &LeaseHolder) -> bool {
-        let deadline_ms = holder.deadline_ms(Deadline::Strict);
-        deadline_ms.is_none_or(|ms| self.holder_ms(0) >= ms + 200)
+        let deadline_at_ms = holder.deadline_ms(Deadline::Strict);
+        deadline_at_ms.is_none_or(|at_ms| self.holder_ms(0) >= at_ms + KILL_DURATION_MS)
     }
 
-    /// The age of the renewal from which the holder counts, capped at [`World::expired_age`].
+    /// The age of the renewal from which the holder counts its deadline, capped at
+    /// [`World::expired_age`].
     pub(crate) fn held_age(&self, holder: &LeaseHolder) -> u8 {
-        let sent_ms = holder.deadline_ms(Deadline::Strict).map(|ms| ms - self.times().lease_ms());
+        let deadline_at_ms = holder.deadline_ms(Deadline::Strict);
+        let sent_at_ms = deadline_at_ms.map(|at_ms| at_ms - self.times().lease_ms());
         (0..self.expired_age())
-            .find(|&age| sent_ms == Some(self.holder_ms(age)))
+            .find(|&age| sent_at_ms == Some(self.holder_ms(age)))
             .unwrap_or(self.expired_age())
     }
 }

@@ -1,26 +1,29 @@
 //! The random inputs of a schedule: numbers, clocks and network phases.
 
-/// Machines that may be members.
+/// The number of machines. Any subset of them may be the members of the cluster.
 pub(crate) const MACHINES: usize = 5;
 /// The minimum initial value of a boot clock. Each clock adds a random offset.
 pub(crate) const BOOT_MS: u64 = 10_000_000;
 
-/// Sebastiano Vigna's splitmix64: small, and the same on every machine.
+/// Sebastiano Vigna's splitmix64 generator: it is small, and gives the same numbers on every
+/// platform.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ z >> 31
+        let mut mixed = self.0;
+        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ mixed >> 31
     }
 
+    /// A number in `0..end`.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
 
+    /// Returns `true` with a probability of `percent` in 100.
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
@@ -43,18 +46,22 @@ impl Clock {
         Clock { offset_ms: BOOT_MS + random.below(BOOT_MS), drift_ppm }
     }
 
-    pub(crate) fn at(self, true_ms: u64) -> u64 {
+    /// The reading of this clock at the real time `real_time_ms`.
+    pub(crate) fn at(self, real_time_ms: u64) -> u64 {
         let million = 1_000_000;
-        self.offset_ms + true_ms * (million + self.drift_ppm) as u64 / million as u64
+        self.offset_ms + real_time_ms * (million + self.drift_ppm) as u64 / million as u64
     }
 }
 
-/// A period of network conditions. `true` in an array means that the member's link is down.
+/// A period of constant network conditions. The arrays have one entry per machine.
 #[derive(Default)]
 pub(crate) struct Phase {
     pub(crate) until_ms: u64,
+    /// Whether the link from the node to the member is down.
     pub(crate) to_member: [bool; MACHINES],
+    /// Whether the link from the member to the node is down.
     pub(crate) from_member: [bool; MACHINES],
+    /// Whether the link between the member and the leader is down.
     pub(crate) leader: [bool; MACHINES],
     pub(crate) delay_ms: u64,
     pub(crate) loss_percent: u64,
@@ -68,10 +75,10 @@ impl Phase {
             loss_percent: random.pick(&[0, 0, 10, 30]),
             ..Phase::default()
         };
-        let style = random.below(6);
+        let failure_pattern = random.below(6);
         for member in 0..MACHINES {
             let mut is_down = |percent| random.chance(percent);
-            match style {
+            match failure_pattern {
                 0 => {}
                 1 => phase.to_member[member] = true,
                 2 => phase.from_member[member] = true,

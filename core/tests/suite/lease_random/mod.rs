@@ -1,6 +1,7 @@
 //! Checks the lease rules under random schedules, with clock drift of up to 0.1 %, network
-//! partitions, delays of up to 2.5 s, up to five restarts, lifts, and up to two membership changes.
-//! The same schedules must find a violation for each weaker rule.
+//! partitions, delays of up to 2.5 s, up to five restarts, lifted promises, and up to two
+//! membership changes. The safety property is that of `lease_model`. The same schedules must find a
+//! violation for each weakened rule.
 
 mod chance;
 mod run;
@@ -12,33 +13,37 @@ use run::{Run, Summary, Weakening};
 fn assert_safe(seeds: std::ops::Range<u64>) {
     let summaries: Vec<(u64, Summary)> =
         seeds.map(|seed| (seed, Run::new(seed, None).play())).collect();
-    let assert_share = |name: &str, predicate: fn(&Summary) -> bool, percent_min: usize| {
+    let assert_coverage = |name: &str, predicate: fn(&Summary) -> bool, percent_min: usize| {
         let count = summaries.iter().filter(|(_, summary)| predicate(summary)).count();
         println!("{name} {count} of {}", summaries.len());
         assert!(100 * count >= percent_min * summaries.len(), "{name}: only {count}");
     };
-    // A generator whose nodes die early lets every bad rule pass.
-    assert_share("held", |summary| summary.held, 60);
-    assert_share("held after a restart or a change", |summary| summary.held_after_fault, 50);
-    assert_share("lost", |summary| summary.lost, 50);
-    assert_share("held, then lost", |summary| summary.held && summary.lost, 35);
-    assert_share("lifted", |summary| summary.lifted, 25);
-    assert_share("restarts", |summary| summary.restarts > 0, 50);
-    assert_share("changes", |summary| summary.changes > 0, 50);
-    let bad: Vec<u64> =
+    // If nodes lost their leases early in most schedules, even unsafe rules would pass. So each
+    // situation must occur in a minimum percentage of the schedules.
+    assert_coverage("held", |summary| summary.held, 60);
+    assert_coverage("held after a restart or a change", |summary| summary.held_after_fault, 50);
+    assert_coverage("lost", |summary| summary.lost, 50);
+    assert_coverage("held, then lost", |summary| summary.held && summary.lost, 35);
+    assert_coverage("lifted", |summary| summary.lifted, 25);
+    assert_coverage("restarts", |summary| summary.restarts > 0, 50);
+    assert_coverage("changes", |summary| summary.changes > 0, 50);
+    let violating_seeds: Vec<u64> =
         summaries.iter().filter(|(_, summary)| summary.violation).map(|(seed, _)| *seed).collect();
-    assert!(bad.is_empty(), "violated by the seeds {bad:?}");
-    assert_share("grown from one member", |summary| summary.grown, 5);
-    let late: Vec<u64> =
+    assert!(violating_seeds.is_empty(), "violated by the seeds {violating_seeds:?}");
+    assert_coverage("grown from one member", |summary| summary.grown, 5);
+    let late_fencing_seeds: Vec<u64> =
         summaries.iter().filter(|(_, summary)| summary.late).map(|(seed, _)| *seed).collect();
-    assert!(late.is_empty(), "`fenced` ranks live for too long with the seeds {late:?}");
+    assert!(
+        late_fencing_seeds.is_empty(),
+        "`fenced` ranks live for too long with the seeds {late_fencing_seeds:?}"
+    );
 }
 
-/// Asserts that some seed violates the property under the weakened rule.
+/// Asserts that some seed violates the safety property under the weakened rule.
 fn assert_violated(weakening: Weakening) {
-    let caught = (0..1_500).find(|&seed| Run::new(seed, Some(weakening)).play().violation);
-    println!("{weakening:?}: violated by seed {caught:?}");
-    assert!(caught.is_some(), "{weakening:?} goes unnoticed");
+    let violating_seed = (0..1_500).find(|&seed| Run::new(seed, Some(weakening)).play().violation);
+    println!("{weakening:?}: violated by seed {violating_seed:?}");
+    assert!(violating_seed.is_some(), "{weakening:?} is not detected");
 }
 
 #[test]

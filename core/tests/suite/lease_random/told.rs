@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::MemberId;
 use yard_core::lease::{Ack, Membership, MembershipId};
 
-/// The fence time with a single coordinator, and with several.
-const FENCED_MS: [u64; 2] = [3_600_000, 60_000];
+/// The fence time with a single coordinator.
+const SINGLE_VOTER_FENCE_MS: u64 = 3_600_000;
+/// The fence time with several coordinators.
+const FENCE_MS: u64 = 60_000;
 
 /// The memberships under which the node's renewals were acknowledged.
 #[derive(Default)]
@@ -23,14 +25,14 @@ impl ReceivedAcks {
     pub(crate) fn record_ack(&mut self, ack: &Ack) -> bool {
         let acked_by = self.acked_by.entry(ack.membership.id).or_default();
         acked_by.insert(ack.member);
-        let majority = ack.membership.is_majority(|member| acked_by.contains(&member));
-        let known = self.latest.as_ref();
-        if !majority || known.is_some_and(|known| known.id >= ack.membership.id) {
+        let has_majority = ack.membership.is_majority(|member| acked_by.contains(&member));
+        let previous = self.latest.as_ref();
+        if !has_majority || previous.is_some_and(|previous| previous.id >= ack.membership.id) {
             return false;
         }
-        let grows = known.is_some_and(Membership::is_alone) && !ack.membership.is_alone();
+        let has_grown = previous.is_some_and(Membership::is_alone) && !ack.membership.is_alone();
         self.latest = Some(ack.membership.clone());
-        grows
+        has_grown
     }
 
     /// Records that the node has switched to a new lease.
@@ -40,7 +42,8 @@ impl ReceivedAcks {
 
     /// The latest time at which the ranks must be killed if the node is partitioned now.
     pub(crate) fn latest_kill_ms(&self, now_ms: u64) -> u64 {
-        let several = self.latest.as_ref().is_some_and(|latest| !latest.is_alone());
-        now_ms + FENCED_MS[usize::from(several)]
+        let has_several_voters =
+            self.latest.as_ref().is_some_and(|membership| !membership.is_alone());
+        now_ms + if has_several_voters { FENCE_MS } else { SINGLE_VOTER_FENCE_MS }
     }
 }
