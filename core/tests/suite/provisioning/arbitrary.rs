@@ -3,56 +3,63 @@
 use super::*;
 
 /// Adds a provider with a dedicated and a spot pool, each with one ready machine.
-pub(crate) fn add_pools(lab: &mut Lab) {
-    let provider = lab.add_provider("cloud");
-    for (name, capacity) in [("gpu", Capacity::Dedicated), ("spot", Capacity::Spot)] {
-        let pool = lab.add_managed_pool(name, Provisioning { capacity, ..provisioning(provider) });
-        let id = lab.order_machines(pool, 1)[0];
-        lab.boot_machine(id, 2);
+pub(crate) fn add_pools(cluster: &mut Lab) {
+    let provider = cluster.add_provider("cloud");
+    for (name, capacity_type) in [("gpu", Capacity::Dedicated), ("spot", Capacity::Spot)] {
+        let pool = cluster.add_managed_pool(
+            name,
+            Provisioning { capacity: capacity_type, ..provisioning(provider) },
+        );
+        let machine = cluster.order_machines(pool, 1)[0];
+        cluster.boot_machine(machine, 2);
     }
 }
 
 /// Derives a command about services, pools or machines, and its actor, from random bytes.
+/// `kind_seed` selects the kind of command, and `target_seed` its service, pool or machine.
 pub(crate) fn command(
-    lab: &Lab,
-    [selector, target, first_seed, second_seed]: [u8; 4],
+    cluster: &Lab,
+    [kind_seed, target_seed, first_seed, second_seed]: [u8; 4],
 ) -> (Actor, Command) {
-    let state = &lab.state;
-    let nth = |len: usize| usize::from(target) % len.max(1);
-    let service = state.services.iter().nth(nth(state.services.len()));
-    let service = service.map_or(PrincipalId(77), |(id, _)| *id);
-    let pool = state.managed_pools.iter().nth(nth(state.managed_pools.len())).map(|(id, _)| *id);
-    let live = &state.machine_index.live;
-    let id = live.iter().nth(nth(live.len())).map(|((_, id), ())| *id).filter(|_| target < 240);
-    let id = id.unwrap_or(MachineId(target.into()));
-    let leader = |command| (Actor::Leader, Command::Provision(command));
-    let admin = |command| (lab.user(), Command::Provision(command));
-    let running = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
-    let running = running[usize::from(second_seed % 3)];
+    let state = &cluster.state;
+    let pick_index = |len: usize| usize::from(target_seed) % len.max(1);
+    let service_entry = state.services.iter().nth(pick_index(state.services.len()));
+    let service = service_entry.map_or(PrincipalId(77), |(id, _)| *id);
+    let pool =
+        state.managed_pools.iter().nth(pick_index(state.managed_pools.len())).map(|(id, _)| *id);
+    let live_machines = &state.machine_index.live;
+    let live_machine =
+        live_machines.iter().nth(pick_index(live_machines.len())).map(|((_, id), ())| *id);
+    // Occasionally use an arbitrary id, which probably names no machine.
+    let machine_id =
+        live_machine.filter(|_| target_seed < 240).unwrap_or(MachineId(target_seed.into()));
+    let as_leader = |command| (Actor::Leader, Command::Provision(command));
+    let as_admin = |command| (cluster.user(), Command::Provision(command));
+    let drain_policies = [RunningJobs::Requeue, RunningJobs::Wait, RunningJobs::Terminate];
+    let drain_policy = drain_policies[usize::from(second_seed % 3)];
     let reason = reason_of(first_seed);
-    match (selector % 25, pool, state.machines.get(&id)) {
-        (0, ..) => admin(match first_seed % 2 {
+    match (kind_seed % 25, pool, state.machines.get(&machine_id)) {
+        (0, ..) => as_admin(match first_seed % 2 {
             0 => ProvisionCommand::AddService { name: "a".into(), kind: ServiceKind::Provider },
             _ => ProvisionCommand::RemoveService(service),
         }),
         (1, ..) => {
             let instance =
                 (first_seed > 64).then(|| instance(if first_seed > 128 { "a" } else { "b" }));
-            leader(ProvisionCommand::SetInstance(service, instance))
+            as_leader(ProvisionCommand::SetInstance(service, instance))
         }
-        (2, ..) => (lab.user(), configuration(service, first_seed, second_seed)),
-        (3..=5, Some(pool), _) => leader(ProvisionCommand::Order(Box::new(lab.order_of(
-            pool,
-            0,
-            u64::from(first_seed % 4),
-        )))),
-        (6..=8, _, Some(_)) => (Actor::Bearer, lab.join_of(id)),
-        (9..=11, _, Some(Machine { node: Some(node), name, drains, .. })) => {
-            let evacuation =
-                (first_seed > 64).then_some(Evacuation { drain: *drains, unsaved: None });
-            let boot = BootId::from_u128(u128::from(second_seed / 128) + 1);
+        (2, ..) => (cluster.user(), configuration(service, first_seed, second_seed)),
+        (3..=5, Some(pool), _) => {
+            let order = cluster.order_of(pool, 0, u64::from(first_seed % 4));
+            as_leader(ProvisionCommand::Order(Box::new(order)))
+        }
+        (6..=8, _, Some(_)) => (Actor::Bearer, cluster.join_of(machine_id)),
+        (9..=11, _, Some(Machine { node: Some(node), name, drains: evacuation_number, .. })) => {
+            let evacuation = (first_seed > 64)
+                .then_some(Evacuation { drain: *evacuation_number, unsaved: None });
+            let boot_id = BootId::from_u128(u128::from(second_seed / 128) + 1);
             let inventory = Inventory {
-                boot,
+                boot: boot_id,
                 evacuation,
                 ..machine_inventory(name, usize::from(second_seed % 4))
             };
@@ -64,20 +71,26 @@ pub(crate) fn command(
             let observe = ProvisionCommand::Observe(observations.into());
             (Actor::User(machine.provider), Command::Provision(observe))
         }
-        (18, ..) => leader(ProvisionCommand::Keep(id)),
-        (19, ..) => {
-            leader(ProvisionCommand::Delete { machine: id, reason, force: second_seed > 128 })
-        }
-        (20, ..) => leader(ProvisionCommand::Reboot(id, reason)),
+        (18, ..) => as_leader(ProvisionCommand::Keep(machine_id)),
+        (19, ..) => as_leader(ProvisionCommand::Delete {
+            machine: machine_id,
+            reason,
+            force: second_seed > 128,
+        }),
+        (20, ..) => as_leader(ProvisionCommand::Reboot(machine_id, reason)),
         (21, ..) if first_seed > 220 => {
-            admin(ProvisionCommand::DeleteUnknown(service, machine_name("gpu", 99)))
+            as_admin(ProvisionCommand::DeleteUnknown(service, machine_name("gpu", 99)))
         }
-        (21, ..) if first_seed > 128 => admin(ProvisionCommand::Forget(id)),
+        (21, ..) if first_seed > 128 => as_admin(ProvisionCommand::Forget(machine_id)),
         (21, ..) => {
             (Actor::Leader, Command::Cluster(Cluster::CallRoll { after: state.rolls.number }))
         }
-        (24, Some(pool), _) => admin(budget(pool, lab.workspace, first_seed, second_seed)),
-        _ => leader(ProvisionCommand::Drain { machine: id, reason, running }),
+        (24, Some(pool), _) => as_admin(budget(pool, cluster.workspace, first_seed, second_seed)),
+        _ => as_leader(ProvisionCommand::Drain {
+            machine: machine_id,
+            reason,
+            running: drain_policy,
+        }),
     }
 }
 
@@ -91,8 +104,10 @@ fn configuration(service: PrincipalId, first_seed: u8, second_seed: u8) -> Comma
     if second_seed > 128 {
         settings.shapes[0].resources = None;
     }
-    let name = ["gpu", "spot", "default", "a"][usize::from(first_seed % 4)];
-    configure(name, first_seed % 8 == 3, settings, u32::from(second_seed % 5))
+    let pool_name = ["gpu", "spot", "default", "a"][usize::from(first_seed % 4)];
+    let should_create = first_seed % 8 == 3;
+    let initial_count = u32::from(second_seed % 5);
+    configure(pool_name, should_create, settings, initial_count)
 }
 
 fn budget(
@@ -113,8 +128,8 @@ fn budget(
     ProvisionCommand::SetBudget(key, (second_seed < 200).then_some(settings))
 }
 
-fn reason_of(number: u8) -> Reason {
-    match number % 8 {
+fn reason_of(seed: u8) -> Reason {
+    match seed % 8 {
         0 => Reason::Idle,
         1 => Reason::Resized,
         2 => Reason::Operator,
@@ -126,24 +141,21 @@ fn reason_of(number: u8) -> Reason {
     }
 }
 
-fn observation(machine: Box<str>, number: u8) -> Observation {
+fn observation(name: Box<str>, seed: u8) -> Observation {
     let kinds = [ErrorKind::Capacity, ErrorKind::Quota, ErrorKind::Invalid];
-    let error = error(kinds[usize::from(number / 16 % 3)]);
-    match number % 16 {
-        0..=3 => Observation::Created(machine),
-        4 => Observation::CreateFailed(machine, error),
-        5 | 6 => Observation::Stopped { machine, reclaimed: number > 100 },
-        7 => Observation::Rebooted(machine, u32::from(number / 128) + 1),
-        8 => Observation::BootLog(machine, "panic".into()),
-        9 => Observation::Retrying(machine, Some(error)),
+    let error = error(kinds[usize::from(seed / 16 % 3)]);
+    match seed % 16 {
+        0..=3 => Observation::Created(name),
+        4 => Observation::CreateFailed(name, error),
+        5 | 6 => Observation::Stopped { machine: name, reclaimed: seed > 100 },
+        7 => Observation::Rebooted(name, u32::from(seed / 128) + 1),
+        8 => Observation::BootLog(name, "panic".into()),
+        9 => Observation::Retrying(name, Some(error)),
         10 => {
             let resources = Resources::of(&machine_inventory("m", 1));
-            Observation::Shape(
-                "small".into(),
-                if number > 100 { Ok(resources) } else { Err(error) },
-            )
+            Observation::Shape("small".into(), if seed > 100 { Ok(resources) } else { Err(error) })
         }
-        11 => Observation::Unknown(vec![machine, "other".into(), machine_name("gpu", 99)]),
-        _ => Observation::Deleted(machine),
+        11 => Observation::Unknown(vec![name, "other".into(), machine_name("gpu", 99)]),
+        _ => Observation::Deleted(name),
     }
 }

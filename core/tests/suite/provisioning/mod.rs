@@ -1,4 +1,4 @@
-//! Services, managed pools and machines.
+//! Tests of services, managed pools and machines, and the fixture that they share.
 
 pub(crate) mod arbitrary;
 mod failures;
@@ -27,12 +27,12 @@ impl Cloud {
     }
 
     fn with(change: impl FnOnce(&mut Provisioning)) -> Cloud {
-        let mut lab = Lab::new();
-        let provider = lab.add_provider("cloud");
+        let mut cluster = Lab::new();
+        let provider = cluster.add_provider("cloud");
         let mut settings = provisioning(provider);
         change(&mut settings);
-        let pool = lab.add_managed_pool("gpu", settings);
-        Cloud { lab, provider, pool }
+        let pool = cluster.add_managed_pool("gpu", settings);
+        Cloud { lab: cluster, provider, pool }
     }
 
     fn managed(&self) -> &ManagedPool {
@@ -47,7 +47,7 @@ impl Cloud {
     fn changed(&self, change: impl FnOnce(&mut Provisioning)) -> Command {
         let mut settings = self.managed().settings.clone();
         change(&mut settings);
-        configure("gpu", false, settings, 0)
+        reconfigure_command("gpu", settings, 0)
     }
 
     fn order(&mut self) -> MachineId {
@@ -60,19 +60,28 @@ impl Cloud {
         (id, self.lab.boot_machine(id, 2))
     }
 
-    fn drain(&mut self, machine: MachineId, running: RunningJobs) {
-        self.lab.provision(ProvisionCommand::Drain { machine, reason: Reason::Resized, running });
+    fn drain(&mut self, machine: MachineId, drain_policy: RunningJobs) {
+        self.lab.provision(ProvisionCommand::Drain {
+            machine,
+            reason: Reason::Resized,
+            running: drain_policy,
+        });
     }
 
-    /// Deletes a machine by force, and the provider confirms it.
+    /// Deletes a machine by force, and confirms the deletion as the provider.
     fn destroy(&mut self, machine: MachineId, reason: Reason) {
         self.lab.provision(ProvisionCommand::Delete { machine, reason, force: true });
         self.lab.observe(machine, Observation::Deleted);
     }
 
-    /// Reports, as the provider, that a machine's VM has stopped.
-    fn stop(&mut self, id: MachineId, reclaimed: bool) {
-        self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed });
+    /// Reports, as the provider, that the cloud has reclaimed a machine's VM.
+    fn report_reclaimed(&mut self, id: MachineId) {
+        self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed: true });
+    }
+
+    /// Reports, as the provider, that a machine's VM has stopped without being reclaimed.
+    fn report_stopped(&mut self, id: MachineId) {
+        self.lab.observe(id, |machine| Observation::Stopped { machine, reclaimed: false });
     }
 
     /// The work that the provider would receive now.
@@ -80,17 +89,24 @@ impl Cloud {
         work_for(&self.lab.state, self.provider, |machine| machine.token.to_string().into())
     }
 
-    /// The message with which a command of the administrator is rejected.
+    /// Applies a command of the administrator that must be refused, and returns the message.
     #[track_caller]
     fn refusal(&mut self, command: Command) -> String {
         self.lab.refused(self.lab.user(), command).describe(&self.lab.state)
     }
 }
 
+/// The command that changes an existing pool, and asks for `initial_count` machines.
+fn reconfigure_command(pool_name: &str, settings: Provisioning, initial_count: u32) -> Command {
+    let should_create = false;
+    configure(pool_name, should_create, settings, initial_count)
+}
+
 fn error(kind: ErrorKind) -> ProviderError {
     ProviderError { kind, message: "no".into() }
 }
 
+/// An instance of the provider service that manages this cloud account.
 fn instance(account: &str) -> Instance {
     let host = "h".into();
     let version = "0.4.0".into();
@@ -98,7 +114,8 @@ fn instance(account: &str) -> Instance {
     Instance { host, version, driver, account: account.into() }
 }
 
-fn restore(lab: &mut Lab) {
-    let incarnation = Incarnation(lab.state.incarnation.0 + 1);
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::Restored { incarnation, after_ms: 0 }));
+/// Commits that the cluster was restored from a backup.
+fn restore(cluster: &mut Lab) {
+    let incarnation = Incarnation(cluster.state.incarnation.0 + 1);
+    cluster.ok(Actor::Leader, Command::Cluster(Cluster::Restored { incarnation, after_ms: 0 }));
 }

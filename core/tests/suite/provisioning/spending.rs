@@ -1,4 +1,4 @@
-//! Costs and budgets.
+//! The costs of machines, and budgets.
 
 use super::*;
 use yard_common::ExitCause;
@@ -8,19 +8,20 @@ use yard_core::limits::*;
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
-/// The cost of a minute at the price of the test's shape, in millionths.
+/// The cost of one machine of the test's shape for one minute, in millionths of the currency.
 const PER_MINUTE: u64 = 60_000;
 
-/// The minutes of machine time in each row, as `pool/workspace total=busy+idle+boot`.
+/// The minutes of machine time in each row of the cost table, as `pool/workspace
+/// total=busy+idle+boot`.
 fn rows(cloud: &Cloud) -> Vec<String> {
     let state = &cloud.lab.state;
-    let show = |(key, cost): (&CostKey, &Cost)| {
+    let render_row = |(key, cost): (&CostKey, &Cost)| {
         let time = cost.time;
-        let [total, busy, idle, boot] =
-            [time.total_ms, time.busy_ms, time.idle_ms(), time.boot_ms].map(|ms| ms / MINUTE);
+        let [total, busy, idle, boot] = [time.total_ms, time.busy_ms, time.idle_ms(), time.boot_ms]
+            .map(|duration_ms| duration_ms / MINUTE);
         format!("{}/{} {total}={busy}+{idle}+{boot}", key.pool, key.workspace)
     };
-    state.costs_at(state.clock).since(UNDATED).map(show).collect()
+    state.costs_at(state.clock).since(UNDATED).map(render_row).collect()
 }
 
 fn total_micros(cloud: &Cloud) -> u64 {
@@ -28,10 +29,20 @@ fn total_micros(cloud: &Cloud) -> u64 {
     state.costs_at(state.clock).since(UNDATED).map(|(_, cost)| cost.time.cost_micros).sum()
 }
 
-fn set_budget(cloud: &mut Cloud, scope: BudgetScope, minutes: u64, stops_jobs: bool) -> BudgetKey {
+/// Whether an exhausted budget stops the running jobs.
+const STOPS_JOBS: bool = true;
+const KEEPS_JOBS: bool = false;
+
+/// Sets a daily budget that pays for `machine_minutes`, and warns at 80%.
+fn set_budget(
+    cloud: &mut Cloud,
+    scope: BudgetScope,
+    machine_minutes: u64,
+    stops_jobs: bool,
+) -> BudgetKey {
     let key = BudgetKey { scope, period: BudgetPeriod::Day };
     let settings = BudgetSettings {
-        limit_micros: minutes * PER_MINUTE,
+        limit_micros: machine_minutes * PER_MINUTE,
         warn_percent: 80,
         stops_jobs,
         webhook: Some("ops".into()),
@@ -57,11 +68,13 @@ impl Cloud {
 
 /// Waits until midnight UTC.
 fn start_new_day(cloud: &mut Cloud) {
+    // Apply a tick first, so that the state's clock is current.
     cloud.lab.wait(0);
     cloud.lab.wait(DAY_MS - cloud.lab.state.clock.wall_ms % DAY_MS);
 }
 
-/// A new leader starts after a time in which no coordinator ran.
+/// Starts a new leader after `outage_ms` in which no coordinator ran. Only the wall clock advances
+/// during an outage.
 fn restart_after(cloud: &mut Cloud, outage_ms: u64) {
     cloud.lab.wall_offset_ms += outage_ms;
     cloud.lab.leader.term += 1;
@@ -119,27 +132,31 @@ fn the_time_in_which_no_coordinator_runs_is_charged_and_moves_no_date() {
     cloud.lab.wait(MINUTE / 2);
     restart_after(&mut cloud, 48 * HOUR);
     cloud.lab.wait(MINUTE / 2);
-    let expected = (48 * 60 + 1) * PER_MINUTE;
-    assert_eq!(total_micros(&cloud), expected);
-    assert_eq!(cloud.lab.state.machine_time(cloud.pool, cloud.lab.now_ms).cost_micros, expected);
+    let expected_micros = (48 * 60 + 1) * PER_MINUTE;
+    assert_eq!(total_micros(&cloud), expected_micros);
+    assert_eq!(
+        cloud.lab.state.machine_time(cloud.pool, cloud.lab.now_ms).cost_micros,
+        expected_micros
+    );
     assert_eq!(cloud.machine(id).meter.as_ref().unwrap().ordered_wall_ms, ordered_wall_ms);
     // A step of the wall clock under a running leader is not an outage.
     cloud.lab.wall_offset_ms += 24 * HOUR;
     cloud.lab.wait(MINUTE);
     restart_after(&mut cloud, 0);
-    assert_eq!(total_micros(&cloud), expected + PER_MINUTE);
+    assert_eq!(total_micros(&cloud), expected_micros + PER_MINUTE);
 }
 
 #[test]
 fn raising_the_feature_level_keeps_the_earlier_cost() {
-    let mut lab = Lab::at_level(feature::TASK_DEADLINES);
-    let provider = lab.add_provider("cloud");
-    let pool = lab.add_managed_pool("gpu", provisioning(provider));
-    let mut cloud = Cloud { lab, provider, pool };
-    let (deleted, _) = cloud.ready();
+    // The last level before `BUDGETS`.
+    let mut cluster = Lab::at_level(feature::TASK_DEADLINES);
+    let provider = cluster.add_provider("cloud");
+    let pool = cluster.add_managed_pool("gpu", provisioning(provider));
+    let mut cloud = Cloud { lab: cluster, provider, pool };
+    let (deleted_machine, _) = cloud.ready();
     cloud.ready();
     cloud.lab.wait(10 * MINUTE);
-    cloud.destroy(deleted, Reason::Operator);
+    cloud.destroy(deleted_machine, Reason::Operator);
     assert_eq!(cloud.lab.state.spending, Spending::default());
     let raise = Cluster::RaiseFeatureLevel(raise_to(feature::BUDGETS.0));
     cloud.lab.ok(Actor::Leader, Command::Cluster(raise));
@@ -154,24 +171,24 @@ fn a_budget_warns_then_refuses_orders_and_starts_again_at_midnight() {
     start_new_day(&mut cloud);
     let (id, node) = cloud.ready();
     let allocation = cloud.run_job(node);
-    let pool = BudgetScope::Pool(cloud.pool);
-    let key = set_budget(&mut cloud, pool, 10, false);
-    let level = |cloud: &Cloud| cloud.lab.state.spending.budgets.get(&key).unwrap().level;
+    let pool_scope = BudgetScope::Pool(cloud.pool);
+    let key = set_budget(&mut cloud, pool_scope, 10, KEEPS_JOBS);
+    let budget_level = |cloud: &Cloud| cloud.lab.state.spending.budgets.get(&key).unwrap().level;
     for (minutes, expected) in
         [(7, BudgetLevel::Ok), (1, BudgetLevel::Warning), (2, BudgetLevel::Exhausted)]
     {
         cloud.lab.wait(minutes * MINUTE);
-        assert_eq!(level(&cloud), expected);
+        assert_eq!(budget_level(&cloud), expected);
     }
     let order = ProvisionCommand::Order(Box::new(cloud.lab.order_of(cloud.pool, 0, 1)));
     cloud.lab.refused(Actor::Leader, Command::Provision(order));
     assert_eq!(cloud.lab.state.allocations[allocation].cause, None, "running jobs continue");
-    let alerts = cloud.lab.state.spending.alerts.iter().map(|(_, alert)| alert.change.level);
-    assert_eq!(alerts.collect::<Vec<_>>(), [BudgetLevel::Warning, BudgetLevel::Exhausted]);
+    let alert_levels = cloud.lab.state.spending.alerts.iter().map(|(_, alert)| alert.change.level);
+    assert_eq!(alert_levels.collect::<Vec<_>>(), [BudgetLevel::Warning, BudgetLevel::Exhausted]);
     cloud.finish(node, allocation);
     cloud.destroy(id, Reason::Idle);
     start_new_day(&mut cloud);
-    assert_eq!(level(&cloud), BudgetLevel::Ok);
+    assert_eq!(budget_level(&cloud), BudgetLevel::Ok);
     cloud.order();
 }
 
@@ -180,34 +197,34 @@ fn a_budget_that_stops_jobs_requeues_only_those_of_its_workspace() {
     let mut cloud = Cloud::new();
     start_new_day(&mut cloud);
     let (_, node) = cloud.ready();
-    let own = cloud.run_job(node);
-    let job = cloud.lab.state.allocations[own].job;
-    let workspace = cloud.lab.workspace;
+    let budgeted_allocation = cloud.run_job(node);
+    let job = cloud.lab.state.allocations[budgeted_allocation].job;
+    let budgeted_workspace = cloud.lab.workspace;
     cloud.lab.ok(cloud.lab.user(), Command::Holder(Holder::AddWorkspace("other".into())));
     cloud.lab.workspace = cloud.lab.state.workspaces.find("other").unwrap();
-    let other = cloud.run_job(node);
-    set_budget(&mut cloud, BudgetScope::Workspace(workspace), 10, true);
-    // The two workspaces hold equal parts of the machine.
+    let other_allocation = cloud.run_job(node);
+    set_budget(&mut cloud, BudgetScope::Workspace(budgeted_workspace), 10, STOPS_JOBS);
+    // The two workspaces use equal parts of the machine, so a budget of 10 minutes lasts 20.
     cloud.lab.wait(19 * MINUTE);
-    assert_eq!(cloud.lab.state.allocations[own].cause, None);
+    assert_eq!(cloud.lab.state.allocations[budgeted_allocation].cause, None);
     cloud.lab.wait(MINUTE);
-    assert_eq!(cloud.lab.state.allocations[own].cause, Some(ExitCause::Requeued));
-    assert_eq!(cloud.lab.state.allocations[other].cause, None);
+    assert_eq!(cloud.lab.state.allocations[budgeted_allocation].cause, Some(ExitCause::Requeued));
+    assert_eq!(cloud.lab.state.allocations[other_allocation].cause, None);
     assert_eq!(cloud.lab.state.exhausted_budget(cloud.pool, Some(cloud.lab.workspace)), None);
-    cloud.lab.exit(node, own, ExitCause::Requeued);
+    cloud.lab.exit(node, budgeted_allocation, ExitCause::Requeued);
     assert_eq!(cloud.lab.state.jobs[job].tasks.counts().of(TaskState::Queued), 1);
 }
 
 #[test]
 fn only_a_managed_pool_has_a_budget_and_it_is_removed_with_the_pool() {
     let mut cloud = Cloud::new();
-    let pool = BudgetScope::Pool(cloud.pool);
-    let key = set_budget(&mut cloud, pool, 0, false);
+    let pool_scope = BudgetScope::Pool(cloud.pool);
+    let key = set_budget(&mut cloud, pool_scope, 0, KEEPS_JOBS);
     let settings = cloud.lab.state.spending.budgets.get(&key).map(|budget| budget.settings.clone());
-    let unmanaged = BudgetKey { scope: BudgetScope::Pool(PoolId(0)), ..key };
-    let refusal =
-        cloud.refusal(Command::Provision(ProvisionCommand::SetBudget(unmanaged, settings)));
-    assert!(refusal.contains("only managed pools have budgets"), "{refusal}");
+    let unmanaged_key = BudgetKey { scope: BudgetScope::Pool(PoolId(0)), ..key };
+    let message =
+        cloud.refusal(Command::Provision(ProvisionCommand::SetBudget(unmanaged_key, settings)));
+    assert!(message.contains("only managed pools have budgets"), "{message}");
     cloud.lab.ok(cloud.lab.user(), Command::Holder(Holder::RemovePool(cloud.pool)));
     let spending = &cloud.lab.state.spending;
     assert!(spending.budgets.is_empty() && spending.alerts.is_empty());
@@ -215,14 +232,15 @@ fn only_a_managed_pool_has_a_budget_and_it_is_removed_with_the_pool() {
 
 #[test]
 fn a_refused_deletion_is_an_alarm_immediately_and_a_slow_one_later() {
-    for (kind, is_immediate) in [(ErrorKind::Invalid, true), (ErrorKind::Throttled, false)] {
+    for (kind, is_stuck_immediately) in [(ErrorKind::Invalid, true), (ErrorKind::Throttled, false)]
+    {
         let mut cloud = Cloud::new();
         let machine = cloud.order();
         let reason = Reason::Operator;
         cloud.lab.provision(ProvisionCommand::Delete { machine, reason, force: true });
         cloud.lab.observe(machine, |name| Observation::Retrying(name, Some(error(kind))));
         let now_ms = cloud.lab.now_ms;
-        assert_eq!(cloud.machine(machine).is_undeleted(now_ms), is_immediate);
+        assert_eq!(cloud.machine(machine).is_undeleted(now_ms), is_stuck_immediately);
         assert!(cloud.machine(machine).is_undeleted(now_ms + DELETION_MS_MAX));
     }
 }
