@@ -1,5 +1,5 @@
-//! Applies commands in orders that no correct client would send, including inventories below a
-//! node's allocations. The state must survive every log, and pass its audit.
+//! Applies commands in orders that no correct client would send, including inventories that are
+//! smaller than a node's allocations. No such log may cause a panic or fail the state's audit.
 //!
 //! Ids, chains, counts and times are a mix of existing and arbitrary values. This covers an agent
 //! whose disk was rolled back, and third-party clients.
@@ -9,7 +9,7 @@ use crate::support::{self, *};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use yard_common::cause::{LostReason, PrepareStep};
-use yard_common::gpu::{DeviceSet, GpuCount, GpuGrant, GpuRequest};
+use yard_common::gpu::{DeviceSet, GpuCount, GpuDevice, GpuGrant, GpuRequest};
 use yard_common::id::*;
 use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX};
 use yard_common::{Bytes, ExitCause};
@@ -21,27 +21,30 @@ use yard_core::lease::{Lift, Lost};
 use yard_core::notice::{NoticeKind, NoticePlan};
 use yard_core::state::Node;
 
-/// One command: a selector for its kind, and random bytes from which its fields are derived.
+/// One operation: a byte that selects its kind, and *seeds*, the random bytes from which its fields
+/// are derived.
 type Op = (u8, [u8; 6]);
 
 /// Picks an element of `existing`, or rarely `absent`.
-fn pick<T: Copy>(existing: &[T], number: u8, absent: T) -> T {
+fn pick<T: Copy>(existing: &[T], seed: u8, absent: T) -> T {
     match existing.len() {
         0 => absent,
-        _ if number == u8::MAX => absent,
-        len => existing[usize::from(number) % len],
+        _ if seed == u8::MAX => absent,
+        len => existing[usize::from(seed) % len],
     }
 }
 
-/// Maps a byte to a small number, or to one near `u32::MAX` or `u64::MAX`.
-fn edge_value(number: u8) -> u64 {
-    match number {
-        0..=250 => u64::from(number) * u64::from(number) * 40,
+/// Maps a seed to an ordinary number (at most 2,500,000), or rarely to one near `u32::MAX` or
+/// `u64::MAX`.
+fn edge_value(seed: u8) -> u64 {
+    match seed {
+        0..=250 => u64::from(seed) * u64::from(seed) * 40,
         251 | 252 => u64::from(u32::MAX) - 1,
-        _ => u64::MAX - u64::from(u8::MAX - number),
+        _ => u64::MAX - u64::from(u8::MAX - seed),
     }
 }
 
+/// A cluster to which random operations are applied.
 struct World {
     lab: Lab,
     boots: u128,
@@ -49,64 +52,60 @@ struct World {
 
 impl World {
     fn new(level: FeatureLevel) -> World {
-        let mut lab = Lab::at_level(level);
-        for (index, gpus) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
-            let node = lab.join(&format!("n{index}"), 4, gpus);
+        let mut cluster = Lab::at_level(level);
+        for (index, gpu_models) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
+            let node = cluster.join(&format!("n{index}"), 4, gpu_models);
             if level >= feature::RECOVERY {
-                lab.enable(node, capability::CHECKPOINT);
+                cluster.enable(node, capability::CHECKPOINT);
             }
         }
         if level >= feature::PROVISIONING {
-            arbitrary::add_pools(&mut lab);
+            arbitrary::add_pools(&mut cluster);
         }
-        World { lab, boots: 9 }
+        World { lab: cluster, boots: 9 }
     }
 
-    fn node(&self, number: u8) -> NodeId {
+    fn node(&self, seed: u8) -> NodeId {
         let ids: Vec<_> = self.lab.state.nodes.iter().map(|(id, _)| id).collect();
-        pick(&ids, number, NodeId(77))
+        pick(&ids, seed, NodeId(77))
     }
 
-    fn job(&self, number: u8) -> JobId {
+    fn job(&self, seed: u8) -> JobId {
         let ids: Vec<_> = self.lab.state.jobs.iter().map(|(id, _)| id).collect();
         // Use only the latest jobs, since the older ones have probably finished.
-        let last = &ids[ids.len().saturating_sub(6)..];
-        pick(last, number, JobId(u64::MAX))
+        let latest_ids = &ids[ids.len().saturating_sub(6)..];
+        pick(latest_ids, seed, JobId(u64::MAX))
     }
 
-    fn allocation(&self, number: u8) -> AllocationId {
+    fn allocation(&self, seed: u8) -> AllocationId {
         let ids: Vec<_> = self.lab.state.allocations.iter().map(|(id, _)| id).collect();
-        pick(&ids, number, AllocationId(u64::MAX))
+        pick(&ids, seed, AllocationId(u64::MAX))
     }
 
-    fn step(&mut self, op: &Op) {
-        // Each kind of command interprets the random bytes differently.
-        let (selector, [a, b, c, d, e, f]) = *op;
+    fn step(&mut self, operation: &Op) {
+        // Each kind of command interprets the seeds differently.
+        let (selector, seeds) = *operation;
         if selector >= 208 && self.lab.state.feature_level >= feature::PROVISIONING {
-            let (actor, command) = arbitrary::command(&self.lab, [a, b, c, d]);
+            let (actor, command) = arbitrary::command(&self.lab, first_seeds(seeds));
             return self.try_apply(actor, command);
         }
+        let [variant_seed, time_seed, .., actor_seed] = seeds;
         let command = match selector % 32 {
-            0..=3 => return self.submit(a, b, c, d),
-            4..=9 => self.plan(a, b, c, d, e),
-            10..=20 => return self.report(a, b, c, d, e, f),
-            21..=23 => self.change_job(a, b, c, d),
-            24..=26 => self.change_node(a, b, c),
-            31 if a.is_multiple_of(2) => return self.recover_nodes(),
-            27 | 28 => return self.change_inventory(a, b, c, d),
-            29 => {
-                let id = self.job(a);
-                let plan = plan_of(b, c);
-                let revision = self.lab.state.jobs.get(id).map_or(0, |job| job.revision);
-                let new = Box::new(self.lab.submission(plan));
-                Command::Job(JobCommand::Replace { job: id, revision, new })
-            }
-            30 if a == 0 => {
+            0..=3 => return self.submit(first_seeds(seeds)),
+            4..=9 => self.plan(first_seeds(seeds)),
+            10..=20 => return self.report(seeds),
+            21..=23 => self.change_job(first_seeds(seeds)),
+            24..=26 => self.change_node(first_seeds(seeds)),
+            31 if variant_seed.is_multiple_of(2) => return self.recover_nodes(),
+            27 | 28 => return self.change_inventory(first_seeds(seeds)),
+            29 => self.replace_command(first_seeds(seeds)),
+            30 if variant_seed == 0 => {
                 let incarnation = Incarnation(self.lab.state.incarnation.0 + 1);
-                Command::Cluster(Cluster::Restored { incarnation, after_ms: edge_value(b) })
+                Command::Cluster(Cluster::Restored { incarnation, after_ms: edge_value(time_seed) })
             }
             _ => {
-                self.lab.now_ms = self.lab.now_ms.saturating_add(edge_value(a.min(251)));
+                let elapsed_ms = edge_value(variant_seed.min(251));
+                self.lab.now_ms = self.lab.now_ms.saturating_add(elapsed_ms);
                 Command::Cluster(Cluster::Tick)
             }
         };
@@ -114,7 +113,7 @@ impl World {
             Command::Job(_) => self.lab.user(),
             Command::Node(NodeCommand::GoesDown { node, .. })
             | Command::Node(NodeCommand::Maintenance { node, .. })
-                if f % 2 == 0 =>
+                if actor_seed % 2 == 0 =>
             {
                 Actor::Node(*node)
             }
@@ -136,94 +135,98 @@ impl World {
         let _ = self.lab.apply(actor, None, command);
     }
 
-    fn submit(&mut self, kind_seed: u8, size_seed: u8, dependency_seed: u8, dependency_kind: u8) {
-        let mut plan = plan_of(kind_seed, size_seed);
-        let other = self.job(dependency_seed);
-        let range = self.lab.state.jobs.get(other).map(|job| job.tasks.range());
-        match dependency_kind % 8 {
-            0 => plan.after.ok = vec![other],
-            1 => plan.after.any = vec![other],
-            2 | 3 if range == Some(plan.tasks()) => plan.after.each = vec![other],
-            _ => (),
-        }
-        let request = self.lab.request();
-        let submit = Command::Job(JobCommand::Submit(Box::new(self.lab.submission(plan))));
-        let _ = self.lab.apply(self.lab.user(), Some(request), submit);
+    fn replace_command(&self, [job_seed, kind_seed, size_seed]: [u8; 3]) -> Command {
+        let job = self.job(job_seed);
+        let compiled = plan_of(kind_seed, size_seed);
+        let revision = self.lab.state.jobs.get(job).map_or(0, |record| record.revision);
+        let replacement = Box::new(self.lab.submission(compiled));
+        Command::Job(JobCommand::Replace { job, revision, new: replacement })
     }
 
-    fn plan(
-        &self,
-        job_seed: u8,
-        node_seed: u8,
-        task_seed: u8,
-        gpu_seed: u8,
-        variant: u8,
-    ) -> Command {
+    fn submit(&mut self, seeds: [u8; 4]) {
+        let [kind_seed, size_seed, dependency_seed, dependency_kind_seed] = seeds;
+        let mut compiled = plan_of(kind_seed, size_seed);
+        let dependency = self.job(dependency_seed);
+        let dependency_tasks = self.lab.state.jobs.get(dependency).map(|job| job.tasks.range());
+        match dependency_kind_seed % 8 {
+            0 => compiled.after.ok = vec![dependency],
+            1 => compiled.after.any = vec![dependency],
+            2 | 3 if dependency_tasks == Some(compiled.tasks()) => {
+                compiled.after.each = vec![dependency]
+            }
+            _ => (),
+        }
+        let request_id = self.lab.request();
+        let submit = Command::Job(JobCommand::Submit(Box::new(self.lab.submission(compiled))));
+        let _ = self.lab.apply(self.lab.user(), Some(request_id), submit);
+    }
+
+    /// A scheduler plan with one placement and one promise, and sometimes a stop or added nodes.
+    fn plan(&self, seeds: [u8; 5]) -> Command {
+        let [job_seed, node_seed, task_seed, gpu_seed, variant_seed] = seeds;
         let job = self.job(job_seed);
         let record = self.lab.state.jobs.get(job);
-        let groups = record.map_or(1, |job| job.plan.shape.groups.len());
-        let wanted = record.map_or(1, |job| job.plan.shape.groups[0].nodes_min as usize);
+        let group_count = record.map_or(1, |job| job.plan.shape.groups.len());
+        let node_count = record.map_or(1, |job| job.plan.shape.groups[0].nodes_min as usize);
         let now_ms = self.lab.state.now_ms();
-        let is_eligible = |node: &Node| variant % 8 == 7 || node.takes_work(now_ms);
+        let is_eligible = |node: &Node| variant_seed % 8 == 7 || node.takes_work(now_ms);
         let nodes = self.lab.state.nodes.iter().filter(|(_, node)| is_eligible(node));
-        let ids: Vec<_> = nodes.map(|(id, _)| id).collect();
-        let position = usize::from(gpu_seed);
+        let node_ids: Vec<_> = nodes.map(|(id, _)| id).collect();
+        let gpu_position = usize::from(gpu_seed);
         let gpus = match record.map(|job| job.plan.shape.groups[0].gpus.count) {
-            _ if variant.is_multiple_of(16) => {
-                GpuGrant { devices: DeviceSet::one(position / 2), parts: u16::MAX }
+            _ if variant_seed.is_multiple_of(16) => {
+                GpuGrant { devices: DeviceSet::one(gpu_position / 2), parts: u16::MAX }
             }
-            Some(GpuCount::Whole(_)) => devices([position % 3]),
-            Some(GpuCount::Part(parts)) => GpuGrant::part(position % 3, parts),
-            _ if variant % 16 < 3 => devices([0, 1, 2]),
+            Some(GpuCount::Whole(_)) => devices([gpu_position % 3]),
+            Some(GpuCount::Part(parts)) => GpuGrant::part(gpu_position % 3, parts),
+            _ if variant_seed % 16 < 3 => devices([0, 1, 2]),
             _ => GpuGrant::NONE,
         };
-        let share = |group: usize, index: usize| {
-            let node = pick(&ids, node_seed.wrapping_add(index as u8), NodeId(77));
-            ShareChoice { node, group: group as u8, gpus }
+        let assignment_for = |group_index: usize, index: usize| {
+            let node = pick(&node_ids, node_seed.wrapping_add(index as u8), NodeId(77));
+            ShareChoice { node, group: group_index as u8, gpus }
         };
-        let mut shares: Vec<_> = (0..wanted).map(|index| share(0, index)).collect();
-        shares.extend((1..groups).map(|group| share(group, 0)));
-        let queued = record.and_then(|job| job.tasks.queued().next().map(|(run, _)| run));
-        let run = queued.unwrap_or(TaskRange {
+        let mut assignments: Vec<_> =
+            (0..node_count).map(|index| assignment_for(0, index)).collect();
+        assignments.extend((1..group_count).map(|group_index| assignment_for(group_index, 0)));
+        let queued_range =
+            record.and_then(|job| job.tasks.queued().next().map(|(task_range, _)| task_range));
+        let task_range = queued_range.unwrap_or(TaskRange {
             first: edge_value(task_seed) as u32,
             len: edge_value(gpu_seed) as u32,
         });
-        let len = if task_seed.is_multiple_of(4) { 1 } else { run.len };
-        let tasks = vec![TaskRange { len, ..run }];
-        let stops = gpu_seed
-            .is_multiple_of(16)
-            .then(|| Stop { allocation: self.allocation(variant), cause: ExitCause::Preempted });
-        let promise = Promise { job, task: run.first, nodes: ids, from_ms: edge_value(job_seed) };
-        let more_nodes_request =
-            MoreNodes { allocation: self.allocation(variant), shares: shares.clone() };
+        let len = if task_seed.is_multiple_of(4) { 1 } else { task_range.len };
+        let tasks = vec![TaskRange { len, ..task_range }];
+        let stop = gpu_seed.is_multiple_of(16).then(|| Stop {
+            allocation: self.allocation(variant_seed),
+            cause: ExitCause::Preempted,
+        });
+        let promise =
+            Promise { job, task: task_range.first, nodes: node_ids, from_ms: edge_value(job_seed) };
+        let node_addition =
+            MoreNodes { allocation: self.allocation(variant_seed), shares: assignments.clone() };
         Command::Plan(Plan {
-            more_nodes: gpu_seed.is_multiple_of(3).then(|| vec![more_nodes_request]),
-            placements: vec![Placement { job, tasks, shares }],
-            stops: stops.into_iter().collect(),
+            more_nodes: gpu_seed.is_multiple_of(3).then(|| vec![node_addition]),
+            placements: vec![Placement { job, tasks, shares: assignments }],
+            stops: stop.into_iter().collect(),
             promises: vec![promise],
             decisions: None,
         })
     }
 
     /// Sends a report about an assignment, which the node may not hold.
-    fn report(
-        &mut self,
-        allocation_seed: u8,
-        share_seed: u8,
-        start_seed: u8,
-        len_seed: u8,
-        kind_seed: u8,
-        detail_seed: u8,
-    ) {
+    fn report(&mut self, seeds: [u8; 6]) {
+        let [allocation_seed, assignment_seed, start_seed, len_seed, kind_seed, detail_seed] =
+            seeds;
         let allocation = self.allocation(allocation_seed);
-        let existing = self.lab.state.allocations.get(allocation).cloned();
-        let Some(record) = existing else { return };
-        let share = &record.shares[usize::from(share_seed) % record.shares.len()];
-        let node = share.node;
-        let group = if share_seed > 240 { share_seed } else { share.group };
-        // Most reports continue from the known position. The rest name any part of the chain, or
-        // tasks outside it.
-        let from = match start_seed % 4 {
+        let Some(record) = self.lab.state.allocations.get(allocation).cloned() else { return };
+        let chosen_assignment = &record.shares[usize::from(assignment_seed) % record.shares.len()];
+        let node = chosen_assignment.node;
+        let group_index =
+            if assignment_seed > 240 { assignment_seed } else { chosen_assignment.group };
+        // Most reports continue from the position in the chain that the state has recorded. The
+        // rest name any part of the chain, or tasks outside it.
+        let first_position = match start_seed % 4 {
             0 | 1 => record.ended,
             2 => record.started,
             _ => u32::from(start_seed) % (record.chain.len() + 2),
@@ -233,31 +236,31 @@ impl World {
         } else {
             u32::from(len_seed) % (record.chain.len() + 2)
         };
-        let mut part = record.chain.slice(from, from + len);
+        let mut reported_tasks = record.chain.slice(first_position, first_position + len);
         if detail_seed > 250 {
             let tasks = TaskRange {
                 first: edge_value(detail_seed) as u32,
                 len: edge_value(len_seed) as u32,
             };
-            part = Chain(vec![ChainLink {
+            reported_tasks = Chain(vec![ChainLink {
                 tasks,
                 attempt: AttemptNumber(edge_value(start_seed) as u32),
             }]);
         }
         let kind = match kind_seed % 16 {
             0 | 1 => ReportKind::Ready,
-            2..=4 => ReportKind::Started(part),
+            2..=4 => ReportKind::Started(reported_tasks),
             5..=8 => {
-                let exit = |link: &ChainLink| Exit {
+                let to_exit = |link: &ChainLink| Exit {
                     link: *link,
                     cause: cause_of(detail_seed),
                     status: None,
                     rank: None,
                 };
-                ReportKind::Exited(part.0.iter().map(exit).collect())
+                ReportKind::Exited(reported_tasks.0.iter().map(to_exit).collect())
             }
-            9 | 10 => ReportKind::Recalled(part),
-            11 => ReportKind::Recalled(record.chain.slice(from, record.len)),
+            9 | 10 => ReportKind::Recalled(reported_tasks),
+            11 => ReportKind::Recalled(record.chain.slice(first_position, record.len)),
             12 | 13 => ReportKind::Reaped,
             14 => ReportKind::Silent { for_ms: edge_value(detail_seed) },
             _ if detail_seed % 3 == 1 => {
@@ -267,19 +270,14 @@ impl World {
             _ => ReportKind::Active,
         };
         let sequence = self.lab.state.nodes[node].reported.0 + 1;
-        let assignment = AssignmentId { allocation, group };
+        let assignment = AssignmentId { allocation, group: group_index };
         let reports = vec![Report { sequence: Sequence(sequence), assignment, what: kind }];
         let command = Command::Report(NodeReport { node, reports });
         self.try_apply(Actor::Node(node), command);
     }
 
-    fn change_job(
-        &mut self,
-        job_seed: u8,
-        kind_seed: u8,
-        first_value: u8,
-        second_value: u8,
-    ) -> Command {
+    fn change_job(&mut self, seeds: [u8; 4]) -> Command {
+        let [job_seed, kind_seed, first_value, second_value] = seeds;
         let job = self.job(job_seed);
         let reason = String::new();
         let tasks = kind_seed.is_multiple_of(2).then_some(TaskRange {
@@ -289,7 +287,7 @@ impl World {
         let nearby_task =
             (kind_seed % 4 == 1).then_some(TaskRange { first: u32::from(first_value % 8), len: 1 });
         let tasks = nearby_task.or(tasks);
-        let change = Adjust {
+        let adjustment = Adjust {
             priority: Some(i32::from(first_value) - 100),
             time_limit_ms: Some(edge_value(second_value)),
             running_max: second_value.is_multiple_of(3).then_some(u32::from(first_value % 3)),
@@ -302,21 +300,29 @@ impl World {
             3 | 4 => JobCommand::Release(job),
             5 if first_value < 90 => JobCommand::Suspend { job, reason },
             5 | 6 => JobCommand::Resume(job),
-            _ => JobCommand::Adjust { job, change },
+            _ => JobCommand::Adjust { job, change: adjustment },
         })
     }
 
-    fn change_node(&mut self, node_seed: u8, kind_seed: u8, time_seed: u8) -> Command {
+    fn change_node(&mut self, [node_seed, kind_seed, time_seed]: [u8; 3]) -> Command {
         let node = self.node(node_seed);
         let lease = self.lab.state.nodes.get(node).map_or(LeaseId(u64::MAX), |node| node.lease);
         let membership = self.lab.state.membership.id;
-        let deadline_ms = time_seed.is_multiple_of(2).then(|| edge_value(time_seed));
-        let plan = DrainPlan { in_ms: edge_value(time_seed), deadline_ms, reason: String::new() };
+        let grace_ms = time_seed.is_multiple_of(2).then(|| edge_value(time_seed));
+        let schedule = DrainPlan {
+            in_ms: edge_value(time_seed),
+            deadline_ms: grace_ms,
+            reason: String::new(),
+        };
         let kinds = [NoticeKind::Gone, NoticeKind::Down, NoticeKind::AtRisk, NoticeKind::Freeze];
         let kind = kinds[usize::from(node_seed / 16 % 4)];
-        let lead_ms = edge_value(node_seed);
-        let notice =
-            NoticePlan { kind, name: String::new(), in_ms: edge_value(time_seed), lead_ms };
+        let drain_lead_ms = edge_value(node_seed);
+        let notice = NoticePlan {
+            kind,
+            name: String::new(),
+            in_ms: edge_value(time_seed),
+            lead_ms: drain_lead_ms,
+        };
         Command::Node(match kind_seed % 18 {
             16 => NodeCommand::Notice { node, plan: Some(notice) },
             17 => NodeCommand::Notice { node, plan: None },
@@ -324,7 +330,7 @@ impl World {
             1 | 2 => NodeCommand::Lost(Lost { node, lease, membership }),
             3..=5 => NodeCommand::Returned { node, lease },
             6 => NodeCommand::Lift(Lift { node, lease }),
-            7 => NodeCommand::Drain { node, plan },
+            7 => NodeCommand::Drain { node, plan: schedule },
             8 | 9 => NodeCommand::Undrain(node),
             10 => NodeCommand::ConfirmDead(node),
             11 if time_seed == 0 => NodeCommand::Remove(node),
@@ -340,31 +346,32 @@ impl World {
         let nodes: Vec<_> =
             self.lab.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
         for (node, lease) in nodes {
-            let returned = NodeCommand::Returned { node, lease };
-            self.try_apply(Actor::Leader, Command::Node(returned));
-            let withdrawn = NodeCommand::Notice { node, plan: None };
-            for command in [NodeCommand::Undrain(node), NodeCommand::Back(node), withdrawn] {
+            let reachable_again = NodeCommand::Returned { node, lease };
+            self.try_apply(Actor::Leader, Command::Node(reachable_again));
+            let withdraw_notice = NodeCommand::Notice { node, plan: None };
+            for command in [NodeCommand::Undrain(node), NodeCommand::Back(node), withdraw_notice] {
                 self.try_apply(self.lab.user(), Command::Node(command));
             }
         }
     }
 
     /// Changes a node's amounts, and removes, adds or reorders its devices.
-    fn change_inventory(&mut self, node_seed: u8, cpu_seed: u8, memory_seed: u8, disk_seed: u8) {
+    fn change_inventory(&mut self, seeds: [u8; 4]) {
+        let [node_seed, cpu_seed, memory_seed, disk_seed] = seeds;
         let node = self.node(node_seed);
         let Some(record) = self.lab.state.nodes.get(node) else { return };
         let mut inventory = (*record.facts).clone();
-        let size = |number: u8, max: u64| match number % 8 {
+        let amount_from = |seed: u8, max: u64| match seed % 8 {
             0 => 0,
             1 => 1,
             2 => max,
-            3 => edge_value(number),
-            _ => max / 1_000_000 * u64::from(number),
+            3 => edge_value(seed),
+            _ => max / 1_000_000 * u64::from(seed),
         };
         inventory.amounts.cpu_milli =
-            size(cpu_seed, 8_000).min(NODE_CPU_MILLI_MAX).max(u64::from(node_seed % 9));
-        inventory.amounts.memory_bytes = size(memory_seed, 32 * GIB).min(NODE_BYTES_MAX);
-        inventory.amounts.disk_bytes = size(disk_seed, 200 * GIB).min(NODE_BYTES_MAX);
+            amount_from(cpu_seed, 8_000).min(NODE_CPU_MILLI_MAX).max(u64::from(node_seed % 9));
+        inventory.amounts.memory_bytes = amount_from(memory_seed, 32 * GIB).min(NODE_BYTES_MAX);
+        inventory.amounts.disk_bytes = amount_from(disk_seed, 200 * GIB).min(NODE_BYTES_MAX);
         if cpu_seed.is_multiple_of(3) {
             self.boots += 1;
             inventory.boot = BootId::from_u128(self.boots);
@@ -380,9 +387,9 @@ impl World {
             4 => inventory.devices.iter_mut().for_each(|device| device.model = "a100".into()),
             _ => {
                 let extra_devices = support::inventory("more", 1, &["h100"; 4], 1).devices;
-                let new = extra_devices.into_iter().filter(|new| !inventory.devices.contains(new));
-                let new: Vec<_> = new.collect();
-                inventory.devices.extend(new);
+                let is_new = |device: &GpuDevice| !inventory.devices.contains(device);
+                let new_devices: Vec<_> = extra_devices.into_iter().filter(is_new).collect();
+                inventory.devices.extend(new_devices);
             }
         }
         let command = Command::Node(NodeCommand::Update { node, inventory });
@@ -390,8 +397,13 @@ impl World {
     }
 }
 
-fn cause_of(number: u8) -> ExitCause {
-    match number % 8 {
+/// As many of an operation's seeds as the caller needs.
+fn first_seeds<const N: usize>(seeds: [u8; 6]) -> [u8; N] {
+    std::array::from_fn(|index| seeds[index])
+}
+
+fn cause_of(seed: u8) -> ExitCause {
+    match seed % 8 {
         0..=3 => ExitCause::Exited(0),
         4 => ExitCause::Exited(1),
         5 => ExitCause::Lost(LostReason::Shim),
@@ -401,45 +413,49 @@ fn cause_of(number: u8) -> ExitCause {
 }
 
 fn plan_of(kind_seed: u8, size_seed: u8) -> JobPlan {
-    let mut plan = match kind_seed % 8 {
+    let mut compiled = match kind_seed % 8 {
         0 => single(),
         1 => gang(2, 1),
         2 => {
-            let mut plan = gang(1, 1);
-            plan.shape.groups.push(support::group(1, 1));
-            plan
+            let mut compiled = gang(1, 1);
+            compiled.shape.groups.push(support::group(1, 1));
+            compiled
         }
         3 => with_gpus(1),
         _ => array(u32::from(size_seed) + 1),
     };
-    plan.sizing = (kind_seed % 8 < 3 && size_seed > 128).then(|| {
-        let group = size_seed % 16 / 14;
+    compiled.sizing = (kind_seed % 8 < 3 && size_seed > 128).then(|| {
+        let group_index = size_seed % 16 / 14;
         let spares = u32::from(size_seed % 3);
-        yard_core::job::Sizing { group, spares, regrow_after_ms: edge_value(size_seed / 2) }
+        yard_core::job::Sizing {
+            group: group_index,
+            spares,
+            regrow_after_ms: edge_value(size_seed / 2),
+        }
     });
-    let group = &mut plan.shape.groups[0];
+    let group = &mut compiled.shape.groups[0];
     if size_seed.is_multiple_of(3) {
         group.disk = Bytes(u64::from(size_seed) * GIB / 2);
     }
     if kind_seed % 16 == 3 {
         group.gpus = GpuRequest { count: GpuCount::Part(5_000), ..GpuRequest::NONE };
     }
-    plan.shape.exclusive = kind_seed % 8 < 2 && size_seed.is_multiple_of(5);
-    plan.retry.user = u16::from(size_seed % 3);
-    plan.retry.infra = 3;
-    plan.time_limit_ms = size_seed.is_multiple_of(4).then_some(edge_value(kind_seed).max(1));
-    plan.stall_kill_ms = (size_seed % 4 == 1).then_some(20_000);
+    compiled.shape.exclusive = kind_seed % 8 < 2 && size_seed.is_multiple_of(5);
+    compiled.retry.user = u16::from(size_seed % 3);
+    compiled.retry.infra = 3;
+    compiled.time_limit_ms = size_seed.is_multiple_of(4).then_some(edge_value(kind_seed).max(1));
+    compiled.stall_kill_ms = (size_seed % 4 == 1).then_some(20_000);
     let policy = yard_core::job::CheckpointPolicy {
         notice_ms: edge_value(kind_seed),
         max_grace_ms: edge_value(size_seed),
     };
-    plan.checkpoint = (size_seed % 5 == 2).then_some(policy);
-    plan.isolation.class = match size_seed % 7 {
+    compiled.checkpoint = (size_seed % 5 == 2).then_some(policy);
+    compiled.isolation.class = match size_seed % 7 {
         0 => IsolationClass::Tolerant,
         1 | 2 => IsolationClass::Strict,
         _ => IsolationClass::Fenced,
     };
-    plan
+    compiled
 }
 
 proptest! {
@@ -448,11 +464,11 @@ proptest! {
     #[test]
     fn no_command_sequence_panics_or_corrupts_the_state(
         level in prop_oneof![3 => 0..=FEATURE_LEVEL_MAX.0, 1 => Just(FEATURE_LEVEL_MAX.0)],
-        ops in vec((any::<u8>(), any::<[u8; 6]>()), 1..200),
+        operations in vec((any::<u8>(), any::<[u8; 6]>()), 1..200),
     ) {
-        let mut world = World::new(FeatureLevel(level));
-        for op in &ops {
-            world.step(op);
+        let mut scenario = World::new(FeatureLevel(level));
+        for operation in &operations {
+            scenario.step(operation);
         }
     }
 }

@@ -33,16 +33,18 @@ enum Op {
 
 fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        5 => (0..LEN, vec(0..5u8, 1..5)).prop_map(|(first, causes)| Op::Run { first, causes }),
-        2 => (0..LEN, 1..4u32).prop_map(|(first, len)| Op::Cancel { first, len }),
+        5 => (0..LEN, vec(0..5u8, 1..5)).prop_map(|(first_task, cause_seeds)| {
+            Op::Run { first: first_task, causes: cause_seeds }
+        }),
+        2 => (0..LEN, 1..4u32).prop_map(|(first_task, len)| Op::Cancel { first: first_task, len }),
         1 => Just(Op::Hold),
         1 => Just(Op::Release),
         2 => (0..400u16).prop_map(|seconds| Op::Wait { seconds }),
     ]
 }
 
-fn cause(number: u8) -> ExitCause {
-    match number {
+fn cause(seed: u8) -> ExitCause {
+    match seed {
         0 | 1 => ExitCause::Exited(0),
         2 => ExitCause::Exited(7),
         3 => ExitCause::OutOfMemory,
@@ -54,21 +56,31 @@ fn cause(number: u8) -> ExitCause {
 struct Side {
     lab: Lab,
     node: NodeId,
+    /// The array, on the side that has one.
     array: Option<JobId>,
+    /// One job per task, on the other side.
     jobs: Vec<JobId>,
 }
 
 impl Side {
-    fn new(plan: &JobPlan, as_array: bool) -> Side {
-        let mut lab = Lab::new();
-        let node = lab.join("n", 16, &[]);
-        if as_array {
-            let array = Some(lab.submit(plan.clone()));
-            return Side { lab, node, array, jobs: Vec::new() };
-        }
-        let single = JobPlan { array: None, ..plan.clone() };
-        let jobs = (0..LEN).map(|_| lab.submit(single.clone())).collect();
-        Side { lab, node, array: None, jobs }
+    /// A cluster with one node, and no jobs yet.
+    fn empty() -> Side {
+        let mut cluster = Lab::new();
+        let node = cluster.join("n", 16, &[]);
+        Side { lab: cluster, node, array: None, jobs: Vec::new() }
+    }
+
+    fn with_array(compiled_array: &JobPlan) -> Side {
+        let mut side = Side::empty();
+        side.array = Some(side.lab.submit(compiled_array.clone()));
+        side
+    }
+
+    fn with_separate_jobs(compiled_array: &JobPlan) -> Side {
+        let mut side = Side::empty();
+        let compiled_task = JobPlan { array: None, ..compiled_array.clone() };
+        side.jobs = (0..LEN).map(|_| side.lab.submit(compiled_task.clone())).collect();
+        side
     }
 
     fn status(&self, index: u32) -> TaskStatus {
@@ -76,6 +88,8 @@ impl Side {
         *self.lab.state.jobs[job].tasks.get(task).unwrap()
     }
 
+    /// The job that stands for task `index` of the array on this side, and the task's index within
+    /// it.
     fn task(&self, index: u32) -> (JobId, u32) {
         match self.array {
             Some(job) => (job, index),
@@ -84,22 +98,24 @@ impl Side {
     }
 
     /// Runs queued tasks to completion: an array as one chain, separate jobs one after another.
-    fn run(&mut self, first: u32, causes: &[u8]) {
-        let count = causes.len() as u32;
+    fn run(&mut self, first_task: u32, cause_seeds: &[u8]) {
+        let task_count = cause_seeds.len() as u32;
         if let Some(job) = self.array {
-            let allocation = self.lab.place(job, TaskRange { first, len: count }, &[self.node]);
-            for number in causes {
+            let allocation =
+                self.lab.place(job, TaskRange { first: first_task, len: task_count }, &[self.node]);
+            for seed in cause_seeds {
                 self.lab.start(self.node, allocation, 1);
-                self.lab.exit(self.node, allocation, cause(*number));
+                self.lab.exit(self.node, allocation, cause(*seed));
             }
             self.lab.reap(self.node, allocation);
             return;
         }
-        for (index, number) in (first..).zip(causes) {
+        for (index, seed) in (first_task..).zip(cause_seeds) {
             let job = self.jobs[index as usize];
             let allocation = self.lab.place(job, TaskRange::one(0), &[self.node]);
-            self.lab.run_to_end(self.node, allocation, cause(*number));
-            // A node that fails several jobs is cordoned; an array is one job.
+            self.lab.run_to_end(self.node, allocation, cause(*seed));
+            // A node on which several jobs fail is cordoned. That cannot happen with the array,
+            // which is one job, so undo it.
             if self.lab.state.nodes[self.node].cordoned {
                 let undrain = NodeCommand::Undrain(self.node);
                 self.lab.ok(self.lab.user(), Command::Node(undrain));
@@ -111,16 +127,16 @@ impl Side {
     fn apply_to(
         &mut self,
         range: TaskRange,
-        command: impl Fn(JobId, Option<TaskRange>) -> JobCommand,
+        make_command: impl Fn(JobId, Option<TaskRange>) -> JobCommand,
     ) {
-        let user = self.lab.user();
+        let admin = self.lab.user();
         if let Some(job) = self.array {
-            let _ = self.lab.apply(user, None, Command::Job(command(job, Some(range))));
+            let _ = self.lab.apply(admin, None, Command::Job(make_command(job, Some(range))));
             return;
         }
         for index in range.indices().filter(|index| *index < LEN) {
             let job = self.jobs[index as usize];
-            let _ = self.lab.apply(user, None, Command::Job(command(job, None)));
+            let _ = self.lab.apply(admin, None, Command::Job(make_command(job, None)));
         }
     }
 }
@@ -129,26 +145,30 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn an_array_behaves_like_separate_jobs(ops in vec(op(), 1..40), user in 0..3u16) {
-        let mut plan = array(LEN);
-        plan.retry.user = user;
-        plan.retry.infra = 2;
-        let mut array_side = Side::new(&plan, true);
-        let mut job_side = Side::new(&plan, false);
-        for op in ops {
-            match op {
-                Op::Run { first, causes } => {
-                    let queued = |index: &u32| {
+fn an_array_behaves_like_separate_jobs(
+        operations in vec(op(), 1..40),
+        user_retries in 0..3u16,
+    ) {
+        let mut compiled = array(LEN);
+        compiled.retry.user = user_retries;
+        compiled.retry.infra = 2;
+        let mut array_side = Side::with_array(&compiled);
+        let mut job_side = Side::with_separate_jobs(&compiled);
+        for operation in operations {
+            match operation {
+                Op::Run { first: first_task, causes: cause_seeds } => {
+                    let is_queued = |index: &u32| {
                         *index < LEN && array_side.status(*index).phase == Phase::Queued
                     };
-                    let len = (first..).zip(&causes).take_while(|(task, _)| queued(task)).count();
-                    if len > 0 {
-                        array_side.run(first, &causes[..len]);
-                        job_side.run(first, &causes[..len]);
+                    let tasks = (first_task..).take(cause_seeds.len());
+                    let queued_count = tasks.take_while(is_queued).count();
+                    if queued_count > 0 {
+                        array_side.run(first_task, &cause_seeds[..queued_count]);
+                        job_side.run(first_task, &cause_seeds[..queued_count]);
                     }
                 }
-                Op::Cancel { first, len } => {
-                    let range = TaskRange::between(first, (first + len).min(LEN));
+                Op::Cancel { first: first_task, len } => {
+                    let range = TaskRange::between(first_task, (first_task + len).min(LEN));
                     let cancel = |job, tasks| JobCommand::Cancel { job, tasks, reason: "".into() };
                     array_side.apply_to(range, cancel);
                     job_side.apply_to(range, cancel);
@@ -168,7 +188,8 @@ proptest! {
                 }
             }
             for index in 0..LEN {
-                prop_assert_eq!(array_side.status(index), job_side.status(index), "task {}", index);
+                let array_status = array_side.status(index);
+                prop_assert_eq!(array_status, job_side.status(index), "task {}", index);
             }
         }
     }

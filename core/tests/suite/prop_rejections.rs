@@ -57,18 +57,20 @@ fn scope() -> impl Strategy<Value = Scope> {
 fn access() -> impl Strategy<Value = Command> {
     let user = || id().prop_map(PrincipalId);
     let workspace = || id().prop_map(WorkspaceId);
-    let life_ms = prop_oneof![Just(0), 1..5_000u64, Just(u64::MAX)];
+    let lifetime_ms = prop_oneof![Just(0), 1..5_000u64, Just(u64::MAX)];
     prop_oneof![
-        3 => (name(), unix(), grants())
-            .prop_map(|(name, unix, grants)| Access::AddUser { name, unix, grants }),
-        3 => (user(), unix(), grants())
-            .prop_map(|(user, unix, grants)| Access::SetUser { user, unix, grants }),
+        3 => (name(), unix(), grants()).prop_map(|(name, unix_login, grants)| {
+            Access::AddUser { name, unix: unix_login, grants }
+        }),
+        3 => (user(), unix(), grants()).prop_map(|(user, unix_login, grants)| {
+            Access::SetUser { user, unix: unix_login, grants }
+        }),
         2 => (user(), any::<bool>())
-            .prop_map(|(user, disabled)| Access::DisableUser { user, disabled }),
+            .prop_map(|(user, is_disabled)| Access::DisableUser { user, disabled: is_disabled }),
         1 => user().prop_map(Access::RevokeUser),
-        4 => (token(), secret_sha256(), scope(), life_ms).prop_map(
-            |(token, secret_sha256, scope, life_ms)| {
-                Access::AddToken { token, secret_sha256, scope, life_ms }
+        4 => (token(), secret_sha256(), scope(), lifetime_ms).prop_map(
+            |(token, secret_sha256, scope, lifetime_ms)| {
+                Access::AddToken { token, secret_sha256, scope, life_ms: lifetime_ms }
             }
         ),
         1 => token().prop_map(Access::DropToken),
@@ -85,8 +87,8 @@ fn access() -> impl Strategy<Value = Command> {
         1 => (workspace(), name())
             .prop_map(|(workspace, name)| Access::DropSecret { workspace, name }),
         2 => (token(), secret_sha256(), 0..3u8, name(), 0..2u32).prop_map(
-            |(token, secret_sha256, key, address, level)| {
-                let key_sha256 = [key; 32];
+            |(token, secret_sha256, key_byte, address, level)| {
+                let key_sha256 = [key_byte; 32];
                 let level_max = FeatureLevel(level);
                 Access::JoinMember { token, secret_sha256, key_sha256, address, level_max }
             }
@@ -96,9 +98,9 @@ fn access() -> impl Strategy<Value = Command> {
 }
 
 fn queue_change() -> impl Strategy<Value = QueueChange> {
-    let limit_ms = || option::of(prop_oneof![0..3u64, Just(u64::MAX)]);
+    let time_limit_ms = || option::of(prop_oneof![0..3u64, Just(u64::MAX)]);
     let pools = vec(id().prop_map(PoolId), 0..2);
-    (-1_100..1_100i32, pools, -1_100..1_100i32, limit_ms(), limit_ms()).prop_map(
+    (-1_100..1_100i32, pools, -1_100..1_100i32, time_limit_ms(), time_limit_ms()).prop_map(
         |(priority, pools, job_priority_max, default_ms, max_ms)| QueueChange {
             priority,
             pools,
@@ -112,24 +114,24 @@ fn queue_change() -> impl Strategy<Value = QueueChange> {
 
 fn pool_change() -> impl Strategy<Value = PoolChange> {
     let lease_ms = prop_oneof![Just(0), Just(1), Just(3_000), Just(u64::MAX)];
-    let mount = (id(), name()).prop_map(|(id, name)| PoolMount {
+    let volume = (id(), name()).prop_map(|(id, name)| PoolMount {
         workspace: WorkspaceId(id),
         name,
         path: "/data".into(),
     });
-    (lease_ms, option::of(vec(mount, 0..2))).prop_map(|(lease_ms, mounts)| PoolChange {
+    (lease_ms, option::of(vec(volume, 0..2))).prop_map(|(lease_ms, volumes)| PoolChange {
         lease_ms,
         fence_ms: lease_ms.checked_mul(10),
-        mounts,
+        mounts: volumes,
         ..PoolChange::default()
     })
 }
 
 fn setup() -> impl Strategy<Value = Setup> {
-    let command = prop_oneof![Just(""), Just("true")];
+    let script = prop_oneof![Just(""), Just("true")];
     let variables = prop_oneof![Just(vec![]), Just(vec![("A".to_string(), String::new()); 2])];
-    (command, variables, 999..1_002u64).prop_map(|(command, variables, timeout_ms)| Setup {
-        command: command.into(),
+    (script, variables, 999..1_002u64).prop_map(|(script, variables, timeout_ms)| Setup {
+        command: script.into(),
         variables,
         timeout_ms,
     })
@@ -142,33 +144,37 @@ fn limit() -> impl Strategy<Value = (LimitScope, Option<HolderLimit>)> {
         2 => LimitScope::Owner(PrincipalId(id)),
         _ => LimitScope::EachOwner(QueueId(id)),
     });
-    let jobs = option::of(0..3u64).prop_map(|jobs| HolderLimit { jobs, ..HolderLimit::default() });
-    (scope, option::of(jobs))
+    let limits =
+        option::of(0..3u64).prop_map(|jobs| HolderLimit { jobs, ..HolderLimit::default() });
+    (scope, option::of(limits))
 }
 
 fn holder() -> impl Strategy<Value = Command> {
     let workspace = || id().prop_map(WorkspaceId);
-    let mount = || id().prop_map(MountId);
+    let volume_id = || id().prop_map(MountId);
     let pool = || id().prop_map(PoolId);
     let queue = || id().prop_map(QueueId);
-    let volume = r#"{"kind":"ssh","source":"a@b:/c","secret":"a"}"#;
-    let text = move || prop_oneof![Just("nfs".to_string()), Just(volume.to_string())];
+    let ssh_volume = r#"{"kind":"ssh","source":"a@b:/c","secret":"a"}"#;
+    let definition_text =
+        move || prop_oneof![Just("nfs".to_string()), Just(ssh_volume.to_string())];
     prop_oneof![
         name().prop_map(Holder::AddWorkspace),
         workspace().prop_map(Holder::RemoveWorkspace),
-        (name(), pool_change()).prop_map(|(name, change)| Holder::AddPool(name, change)),
-        (pool(), pool_change()).prop_map(|(id, change)| Holder::SetPool(id, change)),
+        (name(), pool_change()).prop_map(|(name, config)| Holder::AddPool(name, config)),
+        (pool(), pool_change()).prop_map(|(id, config)| Holder::SetPool(id, config)),
         pool().prop_map(Holder::RemovePool),
-        (name(), queue_change()).prop_map(|(name, change)| Holder::AddQueue(name, change)),
-        (queue(), queue_change()).prop_map(|(id, change)| Holder::SetQueue(id, change)),
+        (name(), queue_change()).prop_map(|(name, config)| Holder::AddQueue(name, config)),
+        (queue(), queue_change()).prop_map(|(id, config)| Holder::SetQueue(id, config)),
         queue().prop_map(Holder::RemoveQueue),
-        limit().prop_map(|(scope, limit)| Holder::SetLimit(scope, limit)),
-        (name(), option::of(text())).prop_map(|(name, value)| Holder::SetSetting(name, value)),
-        (workspace(), name(), text()).prop_map(|(workspace, name, definition)| {
+        limit().prop_map(|(scope, limits)| Holder::SetLimit(scope, limits)),
+        (name(), option::of(definition_text()))
+            .prop_map(|(name, value)| Holder::SetSetting(name, value)),
+        (workspace(), name(), definition_text()).prop_map(|(workspace, name, definition)| {
             Holder::AddMount { workspace, name, definition }
         }),
-        (mount(), text()).prop_map(|(id, definition)| Holder::SetMount(id, definition)),
-        mount().prop_map(Holder::RemoveMount),
+        (volume_id(), definition_text())
+            .prop_map(|(id, definition)| Holder::SetMount(id, definition)),
+        volume_id().prop_map(Holder::RemoveMount),
         (pool(), option::of(setup())).prop_map(|(id, setup)| Holder::SetSetup(id, setup)),
     ]
     .prop_map(Command::Holder)
@@ -177,20 +183,21 @@ fn holder() -> impl Strategy<Value = Command> {
 fn cluster() -> impl Strategy<Value = Command> {
     let members = || btree_set((0..12u64).prop_map(MemberId), 0..11);
     prop_oneof![
-        (name(), unix()).prop_map(|(admin, unix)| {
-            Cluster::Initialise { cluster: ClusterId::from_u128(9), admin, unix }
+        (name(), unix()).prop_map(|(admin_name, unix_login)| {
+            let cluster = ClusterId::from_u128(9);
+            Cluster::Initialise { cluster, admin: admin_name, unix: unix_login }
         }),
         Just(Cluster::LeaderStarted),
-        (0..4u32, 0..5_000u64).prop_map(|(incarnation, after_ms)| {
-            Cluster::Restored { incarnation: Incarnation(incarnation), after_ms }
+        (0..4u32, 0..5_000u64).prop_map(|(incarnation, backup_age_ms)| {
+            Cluster::Restored { incarnation: Incarnation(incarnation), after_ms: backup_age_ms }
         }),
-        (0..4u32, members()).prop_map(|(level, understood_by)| {
-            Cluster::RaiseFeatureLevel(Raise { understood_by, ..raise_to(level) })
+        (0..4u32, members()).prop_map(|(level, supported_by)| {
+            Cluster::RaiseFeatureLevel(Raise { understood_by: supported_by, ..raise_to(level) })
         }),
         (members(), option::of(members()))
-            .prop_map(|(voters, joint)| Cluster::Members { voters, joint }),
+            .prop_map(|(voters, next_voters)| Cluster::Members { voters, joint: next_voters }),
         (0..12u64).prop_map(|id| Cluster::MemberLeft(MemberId(id))),
-        (0..2u64).prop_map(|after| Cluster::CallRoll { after }),
+        (0..2u64).prop_map(|set_number| Cluster::CallRoll { after: set_number }),
         (0..12u64).prop_map(|id| Cluster::AddMember(MemberId(id))),
         (0..12u64).prop_map(|id| Cluster::RemoveMember(MemberId(id))),
     ]
@@ -204,17 +211,18 @@ fn node() -> impl Strategy<Value = Command> {
             let inventory = inventory(&name, 2, &["h100"], 1);
             NodeCommand::Join { token, secret_sha256, name, inventory }
         }),
-        1 => (node(), any::<u64>()).prop_map(|(node, in_ms)| {
-            let plan = DrainPlan { in_ms: in_ms >> 40, deadline_ms: None, reason: String::new() };
-            NodeCommand::Drain { node, plan }
+        1 => (node(), any::<u64>()).prop_map(|(node, random_bits)| {
+            let delay_ms = random_bits >> 40;
+            let schedule = DrainPlan { in_ms: delay_ms, deadline_ms: None, reason: String::new() };
+            NodeCommand::Drain { node, plan: schedule }
         }),
         1 => node().prop_map(NodeCommand::Undrain),
         1 => node().prop_map(NodeCommand::ConfirmDead),
         1 => node().prop_map(NodeCommand::Remove),
         1 => (node(), 0..900_000u64)
-            .prop_map(|(node, for_ms)| NodeCommand::Maintenance { node, for_ms }),
+            .prop_map(|(node, duration_ms)| NodeCommand::Maintenance { node, for_ms: duration_ms }),
         1 => (node(), 0..900_000u64)
-            .prop_map(|(node, for_ms)| NodeCommand::GoesDown { node, for_ms }),
+            .prop_map(|(node, duration_ms)| NodeCommand::GoesDown { node, for_ms: duration_ms }),
         1 => node().prop_map(NodeCommand::Back),
     ]
     .prop_map(Command::Node)
@@ -224,12 +232,13 @@ fn job() -> impl Strategy<Value = Command> {
     let job = || id().prop_map(|id| JobId(id.into()));
     let submit = (id(), id(), option::of(name()), option::of(id())).prop_map(
         |(workspace, queue, experiment, pool)| {
-            let mut plan = single();
-            plan.shape.pool = pool.map(PoolId);
+            let mut compiled = single();
+            compiled.shape.pool = pool.map(PoolId);
             let workspace = WorkspaceId(workspace);
             let queue = QueueId(queue);
-            let submit = Submit { workspace, queue, experiment, plan, spec: "{}".into() };
-            JobCommand::Submit(Box::new(submit))
+            let submission =
+                Submit { workspace, queue, experiment, plan: compiled, spec: "{}".into() };
+            JobCommand::Submit(Box::new(submission))
         },
     );
     prop_oneof![
@@ -246,24 +255,24 @@ fn command() -> impl Strategy<Value = Command> {
 
 /// A random actor, or usually `None` for an authorized one, so that enough commands are accepted.
 fn actor() -> impl Strategy<Value = Option<Actor>> {
-    let other = prop_oneof![
+    let random_actor = prop_oneof![
         Just(Actor::Leader),
         Just(Actor::Bearer),
         id().prop_map(|id| Actor::User(PrincipalId(id))),
         id().prop_map(|id| Actor::Node(NodeId(id))),
     ];
-    prop_oneof![3 => Just(None), 1 => other.prop_map(Some)]
+    prop_oneof![3 => Just(None), 1 => random_actor.prop_map(Some)]
 }
 
+/// The kind of actor that may issue the command.
 fn authorized_actor(command: &Command) -> Actor {
+    let admin = Actor::User(PrincipalId(0));
     match command {
-        Command::Cluster(Cluster::AddMember(_) | Cluster::RemoveMember(_)) => {
-            Actor::User(PrincipalId(0))
-        }
+        Command::Cluster(Cluster::AddMember(_) | Cluster::RemoveMember(_)) => admin,
         Command::Cluster(_) => Actor::Leader,
         Command::Access(Access::RedeemLogin { .. } | Access::JoinMember { .. }) => Actor::Bearer,
         Command::Node(NodeCommand::Join { .. }) => Actor::Bearer,
-        _ => Actor::User(PrincipalId(0)),
+        _ => admin,
     }
 }
 
@@ -282,27 +291,29 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn a_refused_command_leaves_no_trace(
+    fn a_refused_command_changes_nothing(
         steps in vec((actor(), command(), any::<bool>(), 0..2_000u64), 1..60),
-        provisions in option::weighted(0.3, vec(option::of(any::<[u8; 4]>()), 60)),
+        // In some cases, provisioning commands replace the steps that have seeds here.
+        provisioning_seeds in option::weighted(0.3, vec(option::of(any::<[u8; 4]>()), 60)),
     ) {
-        let mut lab = Lab::new();
-        if provisions.is_some() {
-            arbitrary::add_pools(&mut lab);
+        let mut cluster = Lab::new();
+        if provisioning_seeds.is_some() {
+            arbitrary::add_pools(&mut cluster);
         }
-        for (index, (actor, command, with_request, ms)) in steps.into_iter().enumerate() {
+        for (index, (actor, command, has_request_id, delay_ms)) in steps.into_iter().enumerate() {
             // Fire due timers first, since they would also fire with a rejected command.
-            lab.wait(ms);
-            let before = tables(&lab.state);
-            let (sender, command) = match provisions.as_ref().and_then(|seeds| seeds[index]) {
-                Some(numbers) => arbitrary::command(&lab, numbers),
+            cluster.wait(delay_ms);
+            let tables_before = tables(&cluster.state);
+            let step_seeds = provisioning_seeds.as_ref().and_then(|seeds| seeds[index]);
+            let (default_actor, command) = match step_seeds {
+                Some(seeds) => arbitrary::command(&cluster, seeds),
                 None => (authorized_actor(&command), command),
             };
-            let actor = actor.unwrap_or(sender);
-            let request = with_request.then(|| lab.request());
-            let applied = lab.apply(actor, request, command.clone());
+            let actor = actor.unwrap_or(default_actor);
+            let request_id = has_request_id.then(|| cluster.request());
+            let applied = cluster.apply(actor, request_id, command.clone());
             if let Err(rejection) = applied.reply {
-                let is_unchanged = tables(&lab.state) == before;
+                let is_unchanged = tables(&cluster.state) == tables_before;
                 prop_assert!(is_unchanged, "{:?} by {:?}: {}", command, actor, rejection);
                 prop_assert!(applied.events.is_empty(), "{:?}: {:?}", command, applied.events);
             }

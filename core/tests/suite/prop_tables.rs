@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskRange};
 use yard_core::table::{Ordered, Runs, Table};
 
+/// An operation on a container. `Table` assigns its own ids, and uses the keys as random seeds.
 #[derive(Clone, Debug)]
 enum Step {
     Put(u16, u8),
@@ -15,87 +16,97 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let step = prop_oneof![
-        4 => (0..600u16, any::<u8>()).prop_map(|(k, v)| Step::Put(k, v)),
+    let operation = prop_oneof![
+        4 => (0..600u16, any::<u8>()).prop_map(|(key, value)| Step::Put(key, value)),
         3 => (0..600u16).prop_map(Step::Remove),
         1 => Just(Step::Clone),
     ];
-    vec(step, 0..1500)
+    vec(operation, 0..1500)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn ordered_equals_btreemap(steps in steps(), from in 0..600u16, to in 0..600u16) {
+    fn an_ordered_map_behaves_like_a_btreemap(
+        operations in steps(),
+        start in 0..600u16,
+        end in 0..600u16,
+    ) {
         let mut map = Ordered::default();
-        let mut oracle = BTreeMap::new();
+        let mut reference = BTreeMap::new();
         let mut clones = Vec::new();
-        for step in steps {
-            match step {
-                Step::Put(k, v) => prop_assert_eq!(map.insert(k, v), oracle.insert(k, v)),
-                Step::Remove(k) => prop_assert_eq!(map.remove(&k), oracle.remove(&k)),
-                Step::Clone => clones.push((map.clone(), oracle.clone())),
+        for operation in operations {
+            match operation {
+                Step::Put(key, value) => {
+                    prop_assert_eq!(map.insert(key, value), reference.insert(key, value));
+                }
+                Step::Remove(key) => prop_assert_eq!(map.remove(&key), reference.remove(&key)),
+                Step::Clone => clones.push((map.clone(), reference.clone())),
             }
-            prop_assert_eq!(map.len(), oracle.len());
+            prop_assert_eq!(map.len(), reference.len());
         }
-        clones.push((map, oracle));
-        for (map, oracle) in clones {
-            prop_assert!(map.iter().eq(oracle.iter()));
-            if from <= to {
-                prop_assert!(map.range(from..to).eq(oracle.range(from..to)));
-                prop_assert!(map.range(from..=to).eq(oracle.range(from..=to)));
+        clones.push((map, reference));
+        for (map, reference) in clones {
+            prop_assert!(map.iter().eq(reference.iter()));
+            if start <= end {
+                prop_assert!(map.range(start..end).eq(reference.range(start..end)));
+                prop_assert!(map.range(start..=end).eq(reference.range(start..=end)));
             }
-            prop_assert_eq!(map.get(&from), oracle.get(&from));
-            prop_assert_eq!(map.floor(&from), oracle.range(..=from).next_back());
-            prop_assert_eq!(map.first(), oracle.first_key_value());
-            prop_assert_eq!(map.last(), oracle.last_key_value());
+            prop_assert_eq!(map.get(&start), reference.get(&start));
+            prop_assert_eq!(map.floor(&start), reference.range(..=start).next_back());
+            prop_assert_eq!(map.first(), reference.first_key_value());
+            prop_assert_eq!(map.last(), reference.last_key_value());
             let bytes = minicbor::to_vec(&map).unwrap();
             let decoded: Ordered<u16, u8> = minicbor::decode(&bytes).unwrap();
-            prop_assert!(decoded.iter().eq(oracle.iter()));
+            prop_assert!(decoded.iter().eq(reference.iter()));
         }
     }
 
     #[test]
-    fn table_equals_btreemap(steps in steps(), from in 0..600u64) {
+    fn a_table_behaves_like_a_btreemap(operations in steps(), start_seed in 0..600u64) {
         let mut table: Table<JobId, u8> = Table::default();
-        let mut oracle = BTreeMap::new();
+        let mut reference = BTreeMap::new();
         let mut clones = Vec::new();
-        for step in steps {
-            match step {
-                Step::Put(k, v) => {
+        for operation in operations {
+            match operation {
+                Step::Put(seed, value) => {
                     // Create id gaps, from none to far larger than the table.
-                    if k % 50 == 0 {
-                        table.skip_to(JobId(table.next_id().0 + u64::from(k) * 5_000));
+                    if seed % 50 == 0 {
+                        table.skip_to(JobId(table.next_id().0 + u64::from(seed) * 5_000));
                     }
-                    oracle.insert(table.push(v), v);
+                    reference.insert(table.push(value), value);
                 }
-                Step::Remove(k) => {
-                    let nth = oracle.keys().nth(usize::from(k) % 60).copied();
-                    let id = nth.unwrap_or(JobId(u64::from(k)));
-                    prop_assert_eq!(table.get(id), oracle.get(&id));
-                    prop_assert_eq!(table.remove(id), oracle.remove(&id));
+                Step::Remove(seed) => {
+                    let existing_id = reference.keys().nth(usize::from(seed) % 60).copied();
+                    let id = existing_id.unwrap_or(JobId(u64::from(seed)));
+                    prop_assert_eq!(table.get(id), reference.get(&id));
+                    prop_assert_eq!(table.remove(id), reference.remove(&id));
                 }
-                Step::Clone => clones.push((table.clone(), oracle.clone())),
+                Step::Clone => clones.push((table.clone(), reference.clone())),
             }
         }
-        for (old, old_oracle) in &clones {
-            prop_assert!(old.iter().map(|(k, v)| (k, *v)).eq(old_oracle.clone()));
-            let mut changed = Vec::new();
-            table.changed_since(old, |id| changed.push(id));
-            for id in oracle.keys().chain(old_oracle.keys()) {
-                prop_assert!(oracle.get(id) == old_oracle.get(id) || changed.contains(id));
+        for (old_table, old_reference) in &clones {
+            let old_entries = old_table.iter().map(|(id, value)| (id, *value));
+            prop_assert!(old_entries.eq(old_reference.clone()));
+            let mut changed_ids = Vec::new();
+            table.changed_since(old_table, |id| changed_ids.push(id));
+            for id in reference.keys().chain(old_reference.keys()) {
+                let is_unchanged = reference.get(id) == old_reference.get(id);
+                prop_assert!(is_unchanged || changed_ids.contains(id));
             }
         }
-        // Start at an existing id, or in a gap.
-        let nth = oracle.keys().nth(from as usize % 60).map_or(from, |id| id.0);
-        let from = JobId((nth + from % 3 * 1_000).saturating_sub(from % 7));
-        let before: Vec<_> = table.iter_before(from).map(|(k, v)| (k, *v)).collect();
-        prop_assert!(before.into_iter().eq(oracle.range(..from).rev().map(|(k, v)| (*k, *v))));
-        for id in oracle.keys() {
-            prop_assert_eq!(table.get(*id), oracle.get(id));
+        // Iterate from an existing id, or from one in a gap.
+        let base_id = reference.keys().nth(start_seed as usize % 60).map_or(start_seed, |id| id.0);
+        let start = JobId((base_id + start_seed % 3 * 1_000).saturating_sub(start_seed % 7));
+        let entries_before = table.iter_before(start).map(|(id, value)| (id, *value));
+        let expected_before = reference.range(..start).rev().map(|(id, value)| (*id, *value));
+        prop_assert!(entries_before.eq(expected_before));
+        for id in reference.keys() {
+            prop_assert_eq!(table.get(*id), reference.get(id));
         }
-        prop_assert!(table.iter_from(from).map(|(k, v)| (k, *v)).eq(oracle.split_off(&from)));
+        let entries_from_start = table.iter_from(start).map(|(id, value)| (id, *value));
+        prop_assert!(entries_from_start.eq(reference.split_off(&start)));
         let bytes = minicbor::to_vec(&table).unwrap();
         let decoded: Table<JobId, u8> = minicbor::decode(&bytes).unwrap();
         prop_assert!(decoded.iter().eq(table.iter()));
@@ -103,36 +114,38 @@ proptest! {
     }
 
     #[test]
-    fn runs_equal_a_plain_vector(
+    fn a_run_length_map_behaves_like_a_plain_vector(
         first in 0..5u32,
         len in 1..60u32,
-        sets in vec((0..60u32, 1..60u32, 0..4u8), 0..60),
-        query in (0..70u32, 1..70u32),
+        updates in vec((0..60u32, 1..60u32, 0..4u8), 0..60),
+        (query_first, query_len) in (0..70u32, 1..70u32),
     ) {
         let range = TaskRange { first, len };
         let mut runs = Runs::new(range, 0u8);
-        let mut oracle = vec![0u8; len as usize];
-        for (start, count, status) in sets {
-            let start = first + start % len;
+        let mut reference = vec![0u8; len as usize];
+        for (start_seed, count, value) in updates {
+            let start = first + start_seed % len;
             let end = (start + count).min(range.end());
-            runs.set(TaskRange::between(start, end), status);
-            oracle[(start - first) as usize..(end - first) as usize].fill(status);
-            let changes = oracle.windows(2).filter(|pair| pair[0] != pair[1]).count();
-            prop_assert_eq!(runs.count(), changes + 1, "equal neighbors are merged");
+            runs.set(TaskRange::between(start, end), value);
+            reference[(start - first) as usize..(end - first) as usize].fill(value);
+            let boundary_count = reference.windows(2).filter(|pair| pair[0] != pair[1]).count();
+            prop_assert_eq!(runs.count(), boundary_count + 1, "equal neighbors are merged");
         }
         for index in 0..70u32 {
-            let expected = index.checked_sub(first).and_then(|i| oracle.get(i as usize));
+            let offset = index.checked_sub(first);
+            let expected = offset.and_then(|offset| reference.get(offset as usize));
             prop_assert_eq!(runs.get(index), expected);
         }
-        let query = TaskRange { first: query.0, len: query.1 };
-        let mut seen = Vec::new();
-        for (run, status) in runs.within(query) {
+        let query = TaskRange { first: query_first, len: query_len };
+        let mut actual = Vec::new();
+        for (run, value) in runs.within(query) {
             for index in run.indices() {
-                seen.push((index, *status));
+                actual.push((index, *value));
             }
         }
-        let expected: Vec<_> = query.indices().filter_map(|i| Some((i, *runs.get(i)?))).collect();
-        prop_assert_eq!(seen, expected);
+        let expected: Vec<_> =
+            query.indices().filter_map(|index| Some((index, *runs.get(index)?))).collect();
+        prop_assert_eq!(actual, expected);
         let bytes = minicbor::to_vec(&runs).unwrap();
         let decoded: Runs<u8> = minicbor::decode(&bytes).unwrap();
         prop_assert!(decoded.iter().eq(runs.iter()));
