@@ -30,80 +30,85 @@ fn golden_files() -> Vec<PathBuf> {
 
 /// The nodes of a job's gang at its minimum size.
 fn gang(spec: &JobSpec) -> Vec<GangNode<'static>> {
-    let plan = compile::compile(spec, &Context::NONE);
-    let node = |(group, requested): (usize, &yard_core::job::Group)| {
-        let group = u8::try_from(group).unwrap();
-        let node = GangNode { group, address: "", ranks: requested.ranks_per_node };
-        std::iter::repeat_n(node, requested.nodes_min as usize)
+    let compiled = compile::compile(spec, &Context::NONE);
+    let nodes_of_group = |(group_index, group): (usize, &yard_core::job::Group)| {
+        let group_index = u8::try_from(group_index).unwrap();
+        let node = GangNode { group: group_index, address: "", ranks: group.ranks_per_node };
+        std::iter::repeat_n(node, group.nodes_min as usize)
     };
-    let nodes = plan.shape.groups.iter().enumerate().flat_map(node);
+    let nodes = compiled.shape.groups.iter().enumerate().flat_map(nodes_of_group);
     nodes.zip(ADDRESSES).map(|(node, address)| GangNode { address, ..node }).collect()
 }
 
-/// Renders the launch specs of a job, omitting the settings in `defaults`.
-fn render_job(yaml: &str, defaults: &[String]) -> String {
+/// Renders the launch specs of a job, omitting the lines in `default_settings`.
+fn render_job(yaml: &str, default_settings: &[String]) -> String {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"));
     let nodes = gang(&spec);
     let amounts = Amounts { cpu_milli: 8_000, ..Amounts::ZERO };
-    let route = |node: &GangNode<'_>| Route {
+    let route_to = |node: &GangNode<'_>| Route {
         address: node.address.into(),
         interface: Some("eth1".into()),
         rdma: None,
     };
     let subnet = Some("10.0.0.0/24".into());
-    let network = Network { subnet, routes: nodes.iter().map(route).collect() };
-    let gang = |here| Gang { network: Some(&network), ..Gang::new(&nodes, here, amounts) };
-    let launch = |here| compile(&spec, &gang(here), &Sources::NONE).unwrap();
-    let specs: Vec<(usize, LaunchSpec)> =
-        (0..nodes.len()).map(|index| (index, launch(index))).collect();
-    let mut out = String::new();
-    for equal_specs in specs.chunk_by(|(_, a), (_, b)| a == b) {
-        let (first, launch) = &equal_specs[0];
-        let (last, _) = &equal_specs[equal_specs.len() - 1];
+    let network = Network { subnet, routes: nodes.iter().map(route_to).collect() };
+    let compile_for_node = |node_index| {
+        let gang = Gang { network: Some(&network), ..Gang::new(&nodes, node_index, amounts) };
+        compile(&spec, &gang, &Sources::NONE).unwrap()
+    };
+    let specs_by_node: Vec<(usize, LaunchSpec)> =
+        (0..nodes.len()).map(|node_index| (node_index, compile_for_node(node_index))).collect();
+    let mut text = String::new();
+    for equal_specs in specs_by_node.chunk_by(|(_, left), (_, right)| left == right) {
+        let (first_node, launch) = &equal_specs[0];
+        let (last_node, _) = &equal_specs[equal_specs.len() - 1];
         let (processes, settings) = render_spec(launch);
-        let settings = settings.iter().filter(|line| !defaults.contains(line));
+        let settings = settings.iter().filter(|line| !default_settings.contains(line));
         let settings: String = settings.map(|line| format!("  {line}\n")).collect();
-        out += &format!("nodes {first} to {last}\n{processes}{settings}");
+        text += &format!("nodes {first_node} to {last_node}\n{processes}{settings}");
+        // The spec must also survive an encoding round trip.
         let bytes = minicbor::to_vec(launch).unwrap();
         assert_eq!(minicbor::decode::<LaunchSpec>(&bytes).unwrap(), *launch);
     }
-    out
+    text
 }
 
 /// Renders a launch spec: a description of the processes, and one line per setting. A new field
 /// causes a compile error until it is handled here.
 fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
     let LaunchSpec {
-        starts,
-        program,
-        prepare,
-        variables,
-        env,
+        // `render_processes` renders these.
+        starts: _,
+        program: _,
+        prepare: _,
+        wrappers: _,
+        variables: _,
+        env: _,
+        // The settings.
         workdir,
         umask,
         limits,
         stop,
         checkpoint,
-        output,
-        gpus,
+        output: logs,
+        gpus: gpu_view,
         port,
-        expected,
-        silence_ms,
-        shell,
-        preflight,
-        wrappers,
+        expected: expected_exits,
+        silence_ms: stall_threshold_ms,
+        shell: exec_shell,
+        preflight: has_preflight_check,
         code,
-        packages,
-        python,
+        packages: packages_file,
+        python: python_options,
         mounts,
         inputs,
         outputs,
         secrets,
-        prepare_ms,
+        prepare_ms: prepare_timeout_ms,
         // These come from the job, and are the same for all launchers.
         locality: _,
         image: _,
-        // The variables show the same network.
+        // The launcher's variables already show the chosen network.
         interface: _,
         gang_devices: _,
         metrics: _,
@@ -111,49 +116,57 @@ fn render_spec(launch: &LaunchSpec) -> (String, Vec<String>) {
         trial: _,
         worker: _,
     } = launch;
-    let mut text = render_starts(starts);
-    text += &format!("  program\n{}", render_program(program));
-    if let Some(step) = prepare {
-        text += &format!("  prepare {} ms\n{}", step.timeout_ms, render_program(&step.program));
-    }
-    for Wrapper { name, text: script } in wrappers {
-        let lines: String = script.lines().map(|line| format!("    {line}\n")).collect();
-        text += &format!("  wrapper {name}\n{lines}");
-    }
-    text += &render_variables("variables", variables);
-    text += &render_variables("env", env);
-    let python = python.as_ref().map_or(String::new(), |python| format!(" {python:?}"));
+    let processes = render_processes(launch);
+    let python_options =
+        python_options.as_ref().map_or(String::new(), |options| format!(" {options:?}"));
     let settings = vec![
         format!("workdir {workdir:?}"),
         format!("umask {umask:03o}"),
         format!("{limits:?}"),
         format!("{stop:?}"),
         format!("checkpoint {checkpoint:?}"),
-        format!("{output:?}"),
-        format!("{gpus:?}"),
+        format!("{logs:?}"),
+        format!("{gpu_view:?}"),
         format!("port {port:?}"),
-        format!("expected {expected:?}"),
-        format!("silence_ms {silence_ms:?}"),
-        format!("shell {shell}"),
-        format!("preflight {preflight}"),
+        format!("expected {expected_exits:?}"),
+        format!("silence_ms {stall_threshold_ms:?}"),
+        format!("shell {exec_shell}"),
+        format!("preflight {has_preflight_check}"),
         format!("code {code:?}"),
-        format!("packages {packages:?}{python}"),
+        format!("packages {packages_file:?}{python_options}"),
         format!("mounts {mounts:?}"),
         format!("inputs {inputs:?}"),
         format!("outputs {outputs:?}"),
         format!("secrets {secrets:?}"),
-        format!("prepare_ms {prepare_ms:?}"),
+        format!("prepare_ms {prepare_timeout_ms:?}"),
     ];
-    (text, settings)
+    (processes, settings)
 }
 
-fn render_starts(starts: &Starts) -> String {
-    match starts {
-        Starts::Ranks | Starts::FirstRank => format!("  starts {starts:?}\n"),
-        Starts::Program(Starter { words, variables, mpi }) => {
-            let words = render_words(words);
+/// Renders how the processes are started, their programs and their environment.
+fn render_processes(launch: &LaunchSpec) -> String {
+    let mut text = render_starts(&launch.starts);
+    text += &format!("  program\n{}", render_program(&launch.program));
+    if let Some(prepare) = &launch.prepare {
+        let program = render_program(&prepare.program);
+        text += &format!("  prepare {} ms\n{}", prepare.timeout_ms, program);
+    }
+    for Wrapper { name, text: script } in &launch.wrappers {
+        let lines: String = script.lines().map(|line| format!("    {line}\n")).collect();
+        text += &format!("  wrapper {name}\n{lines}");
+    }
+    text += &render_variables("variables", &launch.variables);
+    text += &render_variables("env", &launch.env);
+    text
+}
+
+fn render_starts(start_mode: &Starts) -> String {
+    match start_mode {
+        Starts::Ranks | Starts::FirstRank => format!("  starts {start_mode:?}\n"),
+        Starts::Program(Starter { words: arguments, variables, mpi }) => {
+            let arguments = render_words(arguments);
             let variables = render_variables("with", variables);
-            format!("  starts a program\n{words}{variables}  {mpi:?}\n")
+            format!("  starts a program\n{arguments}{variables}  {mpi:?}\n")
         }
     }
 }
@@ -166,8 +179,8 @@ fn render_program(program: &Program) -> String {
     render_words(&program.words) + &script.unwrap_or_default()
 }
 
-fn render_words(words: &[Word]) -> String {
-    words.iter().map(|word| format!("    {word:?}\n")).collect()
+fn render_words(arguments: &[Word]) -> String {
+    arguments.iter().map(|argument| format!("    {argument:?}\n")).collect()
 }
 
 fn render_variables(heading: &str, variables: &[Variable]) -> String {
@@ -179,17 +192,18 @@ fn render_variables(heading: &str, variables: &[Variable]) -> String {
 
 #[test]
 fn launch_specs_match_the_golden_files() {
-    let update = std::env::var_os("UPDATE").is_some();
-    let plain = JobSpec::from_yaml("command: a").unwrap();
-    let node = [GangNode { group: 0, address: "a", ranks: 1 }];
-    let gang = Gang::new(&node, 0, Amounts::ZERO);
-    let (_, defaults) = render_spec(&compile(&plain, &gang, &Sources::NONE).unwrap());
+    let should_update = std::env::var_os("UPDATE").is_some();
+    let plain_job = JobSpec::from_yaml("command: a").unwrap();
+    let nodes = [GangNode { group: 0, address: "a", ranks: 1 }];
+    let gang = Gang::new(&nodes, 0, Amounts::ZERO);
+    let (_, default_settings) = render_spec(&compile(&plain_job, &gang, &Sources::NONE).unwrap());
     for path in golden_files() {
-        let defaults = if path.ends_with("plain.txt") { &[][..] } else { &defaults };
+        let default_settings =
+            if path.ends_with("plain.txt") { &[][..] } else { &default_settings };
         let text = std::fs::read_to_string(&path).unwrap();
         let (yaml, expected) = text.split_once(SEPARATOR).unwrap_or((&text, ""));
-        let actual = render_job(yaml, defaults);
-        if update {
+        let actual = render_job(yaml, default_settings);
+        if should_update {
             std::fs::write(&path, format!("{yaml}{SEPARATOR}{actual}")).unwrap();
             continue;
         }

@@ -1,4 +1,5 @@
-//! Coordinators join the cluster, become voters, and leave.
+//! Membership commands: coordinators (*members* in Raft) join the cluster, become voters, and
+//! leave.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -11,30 +12,37 @@ use yard_core::state::State;
 
 const SECRET: [u8; 32] = [3; 32];
 const KEY: [u8; 32] = [4; 32];
+const TOKEN_LIFETIME_MS: u64 = 60_000;
 
 fn ids(numbers: &[u64]) -> BTreeSet<MemberId> {
     numbers.iter().copied().map(MemberId).collect()
 }
 
-/// Commits a Raft membership.
-fn commit_membership(lab: &mut Lab, voters: &[u64], joint: Option<&[u64]>) {
-    let joint = joint.map(ids);
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters: ids(voters), joint }));
+/// Commits a Raft membership. With `next_voters`, it is a joint one.
+fn commit_membership(cluster: &mut Lab, voters: &[u64], next_voters: Option<&[u64]>) {
+    let next_voters = next_voters.map(ids);
+    cluster.ok(
+        Actor::Leader,
+        Command::Cluster(Cluster::Members { voters: ids(voters), joint: next_voters }),
+    );
 }
 
 fn lab() -> Lab {
-    let mut lab = Lab::new();
-    commit_membership(&mut lab, &[1], None);
-    lab
+    let mut cluster = Lab::new();
+    commit_membership(&mut cluster, &[1], None);
+    cluster
 }
 
-fn add_token(lab: &mut Lab, number: u128) -> TokenId {
-    let token = TokenId::from_u128(number);
-    let secret_sha256 = SECRET;
-    let scope = Scope::Member;
-    let life_ms = 60_000;
-    let add = Access::AddToken { token, secret_sha256, scope, life_ms };
-    lab.ok(lab.user(), Command::Access(add));
+/// Creates a join token for a coordinator, whose id is `number`.
+fn add_token(cluster: &mut Lab, token_number: u128) -> TokenId {
+    let token = TokenId::from_u128(token_number);
+    let add_token = Access::AddToken {
+        token,
+        secret_sha256: SECRET,
+        scope: Scope::Member,
+        life_ms: TOKEN_LIFETIME_MS,
+    };
+    cluster.ok(cluster.user(), Command::Access(add_token));
     token
 }
 
@@ -42,21 +50,22 @@ fn join(token: TokenId, key_sha256: [u8; 32], address: &str) -> Command {
     join_at_level(token, key_sha256, address, FEATURE_LEVEL_MAX.0)
 }
 
-/// The join command of a coordinator that supports feature levels up to `level`.
-fn join_at_level(token: TokenId, key_sha256: [u8; 32], address: &str, level: u32) -> Command {
+/// The join command of a coordinator that supports feature levels up to `level_max`.
+fn join_at_level(token: TokenId, key_sha256: [u8; 32], address: &str, level_max: u32) -> Command {
     Command::Access(Access::JoinMember {
         token,
         secret_sha256: SECRET,
         key_sha256,
         address: address.to_string(),
-        level_max: FeatureLevel(level),
+        level_max: FeatureLevel(level_max),
     })
 }
 
-fn join_new_member(lab: &mut Lab, number: u128) -> MemberId {
-    let token = add_token(lab, number);
-    let address = format!("m{number}:7100");
-    match lab.ok(Actor::Bearer, join(token, [number as u8; 32], &address)) {
+/// Joins a new coordinator, whose token, key and address are derived from `seed`.
+fn join_new_member(cluster: &mut Lab, seed: u128) -> MemberId {
+    let token = add_token(cluster, seed);
+    let address = format!("m{seed}:7100");
+    match cluster.ok(Actor::Bearer, join(token, [seed as u8; 32], &address)) {
         Reply::Member(id) => id,
         other => panic!("{other:?}"),
     }
@@ -68,166 +77,191 @@ fn cluster_command(command: Cluster) -> Command {
 
 #[test]
 fn a_new_member_gets_an_id_that_was_never_used() {
-    let mut lab = lab();
-    assert_eq!(join_new_member(&mut lab, 1), MemberId(2));
-    assert_eq!(join_new_member(&mut lab, 2), MemberId(3));
+    let mut cluster = lab();
+    assert_eq!(join_new_member(&mut cluster, 1), MemberId(2));
+    assert_eq!(join_new_member(&mut cluster, 2), MemberId(3));
     // Member 3 leaves before it ever votes.
-    lab.ok(lab.user(), cluster_command(Cluster::RemoveMember(MemberId(3))));
-    lab.ok(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(3))));
-    assert!(lab.state.members.get(&MemberId(3)).is_none());
-    assert_eq!(join_new_member(&mut lab, 3), MemberId(4));
+    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(3))));
+    cluster.ok(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(3))));
+    assert!(cluster.state.members.get(&MemberId(3)).is_none());
+    assert_eq!(join_new_member(&mut cluster, 3), MemberId(4));
     // Any id that appears in a Raft membership counts as used.
-    commit_membership(&mut lab, &[1, 2], Some(&[1, 2, 9]));
-    assert_eq!(join_new_member(&mut lab, 4), MemberId(10));
-    let state = State::from_bytes(&lab.state.to_bytes()).unwrap();
-    assert_eq!((state.members, state.member_last), (lab.state.members.clone(), 10));
+    commit_membership(&mut cluster, &[1, 2], Some(&[1, 2, 9]));
+    assert_eq!(join_new_member(&mut cluster, 4), MemberId(10));
+    let decoded_state = State::from_bytes(&cluster.state.to_bytes()).unwrap();
+    assert_eq!(
+        (decoded_state.members, decoded_state.member_last),
+        (cluster.state.members.clone(), 10)
+    );
 }
 
 #[test]
 fn a_state_without_a_member_counter_does_not_reuse_the_id_of_a_voter() {
-    let mut lab = lab();
-    lab.state.member_last = 0;
-    assert_eq!(join_new_member(&mut lab, 1), MemberId(2));
+    let mut cluster = lab();
+    cluster.state.member_last = 0;
+    assert_eq!(join_new_member(&mut cluster, 1), MemberId(2));
 }
 
 #[test]
 fn a_join_can_be_retried_with_the_same_key_until_the_token_expires() {
-    let mut lab = lab();
-    let token = add_token(&mut lab, 1);
-    let first = lab.ok(Actor::Bearer, join(token, KEY, "b:7100"));
-    assert_eq!(lab.ok(Actor::Bearer, join(token, KEY, "b:7100")), first);
-    assert_eq!(lab.state.members.len(), 1);
+    let mut cluster = lab();
+    let token = add_token(&mut cluster, 1);
+    let first_reply = cluster.ok(Actor::Bearer, join(token, KEY, "b:7100"));
+    assert_eq!(cluster.ok(Actor::Bearer, join(token, KEY, "b:7100")), first_reply);
+    assert_eq!(cluster.state.members.len(), 1);
     // A different machine tries the same token.
-    let other = lab.refused(Actor::Bearer, join(token, [9; 32], "c:7100"));
-    assert_eq!(other, Rejection::BadToken);
-    lab.wait(60_000);
-    assert_eq!(lab.refused(Actor::Bearer, join(token, KEY, "b:7100")), Rejection::BadToken);
-    assert_eq!(lab.state.members.len(), 1, "it stays a member");
+    let rejection = cluster.refused(Actor::Bearer, join(token, [9; 32], "c:7100"));
+    assert_eq!(rejection, Rejection::BadToken);
+    cluster.wait(TOKEN_LIFETIME_MS);
+    assert_eq!(cluster.refused(Actor::Bearer, join(token, KEY, "b:7100")), Rejection::BadToken);
+    assert_eq!(cluster.state.members.len(), 1, "the coordinator remains a member");
 }
 
 #[test]
 fn a_leaving_member_cannot_rejoin_with_its_token() {
-    let mut lab = lab();
-    let token = add_token(&mut lab, 1);
-    lab.ok(Actor::Bearer, join(token, KEY, "b:7100"));
-    lab.ok(lab.user(), cluster_command(Cluster::RemoveMember(MemberId(2))));
-    assert_eq!(lab.refused(Actor::Bearer, join(token, KEY, "b:7100")), Rejection::BadToken);
+    let mut cluster = lab();
+    let token = add_token(&mut cluster, 1);
+    cluster.ok(Actor::Bearer, join(token, KEY, "b:7100"));
+    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(2))));
+    assert_eq!(cluster.refused(Actor::Bearer, join(token, KEY, "b:7100")), Rejection::BadToken);
 }
 
 #[test]
 fn a_restore_drops_joined_members_and_does_not_reuse_their_ids() {
-    let mut lab = lab();
-    join_new_member(&mut lab, 1);
+    let mut cluster = lab();
+    join_new_member(&mut cluster, 1);
     let restored = Cluster::Restored { incarnation: Incarnation(2), after_ms: 0 };
-    lab.ok(Actor::Leader, Command::Cluster(restored));
-    assert!(lab.state.members.is_empty());
-    assert_eq!(join_new_member(&mut lab, 2), MemberId(3));
+    cluster.ok(Actor::Leader, Command::Cluster(restored));
+    assert!(cluster.state.members.is_empty());
+    assert_eq!(join_new_member(&mut cluster, 2), MemberId(3));
 }
 
 #[test]
 fn an_invalid_join_does_not_consume_the_token() {
-    let mut lab = lab();
-    join_new_member(&mut lab, 1);
-    let good = add_token(&mut lab, 7);
-    let taken = lab.refused(Actor::Bearer, join(good, KEY, "m1:7100"));
-    assert_eq!(taken.code(), ErrorCode::InvalidArgument);
+    let mut cluster = lab();
+    join_new_member(&mut cluster, 1);
+    let valid_token = add_token(&mut cluster, 7);
+    let address_taken = cluster.refused(Actor::Bearer, join(valid_token, KEY, "m1:7100"));
+    assert_eq!(address_taken.code(), ErrorCode::InvalidArgument);
     for address in ["", &"x".repeat(254)] {
-        let rejection = lab.refused(Actor::Bearer, join(good, KEY, address));
+        let rejection = cluster.refused(Actor::Bearer, join(valid_token, KEY, address));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument);
     }
-    let wrong = Access::JoinMember {
-        token: good,
+    let wrong_secret = Access::JoinMember {
+        token: valid_token,
         secret_sha256: [0; 32],
         key_sha256: KEY,
         address: "m1:7100".into(),
         level_max: FEATURE_LEVEL_MAX,
     };
     // A caller without a valid token does not learn which addresses are taken.
-    assert_eq!(lab.refused(Actor::Bearer, Command::Access(wrong)), Rejection::BadToken);
-    let login = TokenId::from_u128(8);
-    let scope = Scope::Login(lab.admin);
-    let life_ms = 60_000;
-    let add = Access::AddToken { token: login, secret_sha256: SECRET, scope, life_ms };
-    lab.ok(lab.user(), Command::Access(add));
-    assert_eq!(lab.refused(Actor::Bearer, join(login, KEY, "b:7100")), Rejection::BadToken);
-    lab.ok(Actor::Bearer, join(good, KEY, "b:7100"));
+    assert_eq!(cluster.refused(Actor::Bearer, Command::Access(wrong_secret)), Rejection::BadToken);
+    let login_token = TokenId::from_u128(8);
+    let scope = Scope::Login(cluster.admin);
+    let add_login_token = Access::AddToken {
+        token: login_token,
+        secret_sha256: SECRET,
+        scope,
+        life_ms: TOKEN_LIFETIME_MS,
+    };
+    cluster.ok(cluster.user(), Command::Access(add_login_token));
+    assert_eq!(
+        cluster.refused(Actor::Bearer, join(login_token, KEY, "b:7100")),
+        Rejection::BadToken
+    );
+    cluster.ok(Actor::Bearer, join(valid_token, KEY, "b:7100"));
 }
 
 #[test]
 fn the_number_of_members_is_limited() {
-    let mut lab = lab();
-    for number in 1..MEMBERS_MAX as u128 {
-        join_new_member(&mut lab, number);
+    let mut cluster = lab();
+    for seed in 1..MEMBERS_MAX as u128 {
+        join_new_member(&mut cluster, seed);
     }
-    let last = add_token(&mut lab, 999);
-    let rejection = lab.refused(Actor::Bearer, join(last, KEY, "late:7100"));
+    let extra_token = add_token(&mut cluster, 999);
+    let rejection = cluster.refused(Actor::Bearer, join(extra_token, KEY, "late:7100"));
     assert_eq!(rejection.code(), ErrorCode::LimitReached);
 }
 
 #[test]
 fn members_vote_and_leave_as_asked_and_the_last_voter_stays() {
-    let mut lab = lab();
-    let second = join_new_member(&mut lab, 1);
-    lab.ok(lab.user(), cluster_command(Cluster::AddMember(second)));
-    assert!(lab.state.members.get(&second).unwrap().votes);
-    lab.ok(lab.user(), cluster_command(Cluster::AddMember(MemberId(1))));
-    let absent = lab.refused(lab.user(), cluster_command(Cluster::AddMember(MemberId(9))));
-    assert_eq!(absent, Rejection::NotFound(Object::Member(MemberId(9))));
+    let mut cluster = lab();
+    let second_member = join_new_member(&mut cluster, 1);
+    cluster.ok(cluster.user(), cluster_command(Cluster::AddMember(second_member)));
+    assert!(cluster.state.members.get(&second_member).unwrap().votes);
+    cluster.ok(cluster.user(), cluster_command(Cluster::AddMember(MemberId(1))));
+    let unknown_member_rejection =
+        cluster.refused(cluster.user(), cluster_command(Cluster::AddMember(MemberId(9))));
+    assert_eq!(unknown_member_rejection, Rejection::NotFound(Object::Member(MemberId(9))));
     // The second member is still a learner, so the first is the last voter.
-    let last = lab.refused(lab.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
-    assert_eq!(last.code(), ErrorCode::WrongState);
-    commit_membership(&mut lab, &[1], Some(&[1, 2]));
-    commit_membership(&mut lab, &[1, 2], None);
-    lab.ok(lab.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
-    lab.ok(lab.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
-    let last = lab.refused(lab.user(), cluster_command(Cluster::RemoveMember(second)));
-    assert_eq!(last.code(), ErrorCode::WrongState, "the other voter is already leaving");
-    let leaving = lab.refused(lab.user(), cluster_command(Cluster::AddMember(MemberId(1))));
-    assert_eq!(leaving, Rejection::NotFound(Object::Member(MemberId(1))));
+    let last_voter_rejection =
+        cluster.refused(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
+    assert_eq!(last_voter_rejection.code(), ErrorCode::WrongState);
+    commit_membership(&mut cluster, &[1], Some(&[1, 2]));
+    commit_membership(&mut cluster, &[1, 2], None);
+    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
+    // Repeating the removal is accepted.
+    cluster.ok(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
+    let last_voter_rejection =
+        cluster.refused(cluster.user(), cluster_command(Cluster::RemoveMember(second_member)));
+    assert_eq!(
+        last_voter_rejection.code(),
+        ErrorCode::WrongState,
+        "the other voter is already leaving"
+    );
+    let leaving_member_rejection =
+        cluster.refused(cluster.user(), cluster_command(Cluster::AddMember(MemberId(1))));
+    assert_eq!(leaving_member_rejection, Rejection::NotFound(Object::Member(MemberId(1))));
     // A leaving member keeps its record until the membership change is complete.
-    commit_membership(&mut lab, &[1, 2], Some(&[2]));
-    let early = lab.refused(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(1))));
-    assert_eq!(early.code(), ErrorCode::WrongState);
-    commit_membership(&mut lab, &[2], None);
-    assert!(lab.state.members.get(&MemberId(1)).unwrap().leaves);
-    lab.ok(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(1))));
-    assert!(lab.state.members.get(&MemberId(1)).is_none());
-    let stays = lab.refused(Actor::Leader, cluster_command(Cluster::MemberLeft(second)));
-    assert_eq!(stays.code(), ErrorCode::WrongState);
-    let gone = lab.refused(lab.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
-    assert_eq!(gone, Rejection::NotFound(Object::Member(MemberId(1))));
+    commit_membership(&mut cluster, &[1, 2], Some(&[2]));
+    let early_rejection =
+        cluster.refused(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(1))));
+    assert_eq!(early_rejection.code(), ErrorCode::WrongState);
+    commit_membership(&mut cluster, &[2], None);
+    assert!(cluster.state.members.get(&MemberId(1)).unwrap().leaves);
+    cluster.ok(Actor::Leader, cluster_command(Cluster::MemberLeft(MemberId(1))));
+    assert!(cluster.state.members.get(&MemberId(1)).is_none());
+    let not_leaving_rejection =
+        cluster.refused(Actor::Leader, cluster_command(Cluster::MemberLeft(second_member)));
+    assert_eq!(not_leaving_rejection.code(), ErrorCode::WrongState);
+    let removed_member_rejection =
+        cluster.refused(cluster.user(), cluster_command(Cluster::RemoveMember(MemberId(1))));
+    assert_eq!(removed_member_rejection, Rejection::NotFound(Object::Member(MemberId(1))));
 }
 
 #[test]
 fn all_current_and_future_members_must_support_a_raised_feature_level() {
-    let mut lab = Lab::at_level(feature::INITIAL);
-    let voters: std::collections::BTreeSet<_> = [MemberId(1), MemberId(2)].into();
-    let members = Cluster::Members { voters: voters.clone(), joint: None };
-    lab.ok(Actor::Leader, Command::Cluster(members));
-    let third = join_new_member(&mut lab, 1);
-    let raise = |understood_by: &std::collections::BTreeSet<MemberId>| {
-        let raise = Raise { understood_by: understood_by.clone(), ..raise_to(1) };
+    let mut cluster = Lab::at_level(feature::INITIAL);
+    let voters = ids(&[1, 2]);
+    let set_voters = Cluster::Members { voters: voters.clone(), joint: None };
+    cluster.ok(Actor::Leader, Command::Cluster(set_voters));
+    let third_member = join_new_member(&mut cluster, 1);
+    let raise_command = |supported_by: &BTreeSet<MemberId>| {
+        let raise = Raise { understood_by: supported_by.clone(), ..raise_to(1) };
         Command::Cluster(Cluster::RaiseFeatureLevel(raise))
     };
     // The third member joined after the others had confirmed the level.
-    let early = lab.refused(Actor::Leader, raise(&voters));
-    assert!(early.to_string().starts_with("coordinator 3 is not confirmed"), "{early}");
-    let all = voters.iter().copied().chain([third]).collect();
-    lab.ok(Actor::Leader, raise(&all));
-    assert_eq!((lab.state.feature_level.0, &*lab.state.level_version), (1, "0.1.0"));
+    let rejection = cluster.refused(Actor::Leader, raise_command(&voters));
+    assert!(rejection.to_string().starts_with("coordinator 3 is not confirmed"), "{rejection}");
+    let all_members = voters.iter().copied().chain([third_member]).collect();
+    cluster.ok(Actor::Leader, raise_command(&all_members));
+    assert_eq!((cluster.state.feature_level.0, &*cluster.state.level_version), (1, "0.1.0"));
 
-    let token = add_token(&mut lab, 9);
-    let old = lab.refused(Actor::Bearer, join_at_level(token, KEY, "d:7100", 0));
-    assert_eq!(old, Rejection::invalid("level_max", Detail::from_key("0; the cluster is at 1")));
+    let token = add_token(&mut cluster, 9);
+    let rejection = cluster.refused(Actor::Bearer, join_at_level(token, KEY, "d:7100", 0));
+    assert_eq!(
+        rejection,
+        Rejection::invalid("level_max", Detail::from_key("0; the cluster is at 1"))
+    );
     // The rejection did not consume the token.
-    lab.ok(Actor::Bearer, join_at_level(token, KEY, "d:7100", 1));
+    cluster.ok(Actor::Bearer, join_at_level(token, KEY, "d:7100", 1));
 }
 
 #[test]
 fn a_leaving_member_does_not_block_a_feature_level() {
-    let mut lab = Lab::new();
+    let mut cluster = Lab::new();
     let voters = [MemberId(1), MemberId(2)].into();
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
-    lab.ok(lab.user(), Command::Cluster(Cluster::RemoveMember(MemberId(2))));
-    assert_eq!(lab.state.must_understand(), [MemberId(1)].into());
+    cluster.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: None }));
+    cluster.ok(cluster.user(), Command::Cluster(Cluster::RemoveMember(MemberId(2))));
+    assert_eq!(cluster.state.must_understand(), [MemberId(1)].into());
 }

@@ -15,6 +15,11 @@ use yard_core::portal::{
 use yard_core::provision::{ProvisionCommand, ServiceKind};
 use yard_core::state::State;
 
+const TOKEN_LIFETIME_MS: u64 = 60_000;
+/// The hash of every token's secret.
+const SECRET_SHA256: [u8; 32] = [1; 32];
+const WRONG_SECRET_SHA256: [u8; 32] = [2; 32];
+
 fn add_portal(name: &str) -> Command {
     Command::Provision(ProvisionCommand::AddService {
         name: name.into(),
@@ -22,12 +27,17 @@ fn add_portal(name: &str) -> Command {
     })
 }
 
+/// A cluster with a portal service, and the portal as an actor.
 fn with_portal() -> (Lab, Actor) {
-    let mut lab = Lab::new();
-    let Reply::Made(Object::Service(id)) = lab.ok(lab.user(), add_portal("web")) else { panic!() };
-    (lab, Actor::User(id))
+    let mut cluster = Lab::new();
+    let Reply::Made(Object::Service(portal_id)) = cluster.ok(cluster.user(), add_portal("web"))
+    else {
+        panic!()
+    };
+    (cluster, Actor::User(portal_id))
 }
 
+/// A cluster-wide grant of `role`, or no grants.
 fn grants(role: Option<Role>) -> Vec<Grant> {
     role.map(|role| Grant { workspace: None, role }).into_iter().collect()
 }
@@ -42,20 +52,20 @@ fn sign_in(subject: &str, name: &str, role: Option<Role>) -> Command {
     }))
 }
 
-fn session(token: u128, user: PrincipalId) -> Command {
-    let scope = Scope::Session { user, life_ms: 60_000 };
+fn session(token_number: u128, user: PrincipalId) -> Command {
+    let scope = Scope::Session { user, life_ms: TOKEN_LIFETIME_MS };
     Command::Access(Access::AddToken {
-        token: TokenId::from_u128(token),
-        secret_sha256: [1; 32],
+        token: TokenId::from_u128(token_number),
+        secret_sha256: SECRET_SHA256,
         scope,
-        life_ms: 60_000,
+        life_ms: TOKEN_LIFETIME_MS,
     })
 }
 
-fn redeem(token: u128) -> Command {
+fn redeem(token_number: u128) -> Command {
     Command::Access(Access::RedeemLogin {
-        token: TokenId::from_u128(token),
-        secret_sha256: [1; 32],
+        token: TokenId::from_u128(token_number),
+        secret_sha256: SECRET_SHA256,
     })
 }
 
@@ -63,206 +73,255 @@ fn link_subject(user: PrincipalId, subject: &str) -> Command {
     Command::Portal(PortalCommand::LinkSubject(user, subject.into(), RoleSource::Local))
 }
 
-fn invite(token: u128, user: PrincipalId) -> Command {
+/// Creates a link token: the account that signs in with it is linked to `user`.
+fn invite(token_number: u128, user: PrincipalId) -> Command {
     Command::Access(Access::AddToken {
-        token: TokenId::from_u128(token),
-        secret_sha256: [1; 32],
+        token: TokenId::from_u128(token_number),
+        secret_sha256: SECRET_SHA256,
         scope: Scope::Sso { user, roles: RoleSource::Local },
-        life_ms: 60_000,
+        life_ms: TOKEN_LIFETIME_MS,
     })
 }
 
-fn sign_in_with_link(subject: &str, token: u128, secret: u8) -> Command {
+fn sign_in_with_link(subject: &str, token_number: u128, secret_sha256: [u8; 32]) -> Command {
     Command::Portal(PortalCommand::SignIn(SignIn {
         subject: subject.into(),
         name: "any".into(),
         unix: None,
         grants: Vec::new(),
-        link: Some(LinkToken { id: TokenId::from_u128(token), secret_sha256: [secret; 32] }),
+        link: Some(LinkToken { id: TokenId::from_u128(token_number), secret_sha256 }),
     }))
 }
 
-/// Fills every field that the portal adds to the state.
-pub(crate) fn populate(lab: &mut Lab) {
-    let Reply::Made(Object::Service(id)) = lab.ok(lab.user(), add_portal("web")) else { panic!() };
-    let Reply::Login(user) = lab.ok(Actor::User(id), sign_in("1", "sso", Some(Role::User))) else {
+/// Fills every field that the portal adds to the state, for the sample state of `schema.rs`.
+pub(crate) fn populate(cluster: &mut Lab) {
+    let Reply::Made(Object::Service(portal_id)) = cluster.ok(cluster.user(), add_portal("web"))
+    else {
         panic!()
     };
-    lab.ok(Actor::User(id), session(999, user));
+    let Reply::Login(user) =
+        cluster.ok(Actor::User(portal_id), sign_in("1", "sso", Some(Role::User)))
+    else {
+        panic!()
+    };
+    cluster.ok(Actor::User(portal_id), session(999, user));
     let webhooks = vec![Webhook { name: "a".into(), workspaces: vec!["default".into()] }];
-    lab.ok(Actor::User(id), Command::Portal(PortalCommand::SetWebhooks(webhooks)));
-    let mut plan = single();
-    plan.notify = Some(
+    cluster.ok(Actor::User(portal_id), Command::Portal(PortalCommand::SetWebhooks(webhooks)));
+    let mut compiled = single();
+    compiled.notify = Some(
         ["a", "b"]
             .map(|webhook| Subscription { webhook: webhook.into(), trigger: Trigger::Cancelled })
             .into(),
     );
-    let job = lab.submit(plan);
-    lab.cancel(job, None);
-    let first = *lab.state.outbox.pending.first().expect("the job was canceled").0;
-    lab.ok(Actor::User(id), Command::Portal(PortalCommand::Acknowledge(first, Some("404".into()))));
+    let job = cluster.submit(compiled);
+    cluster.cancel(job, None);
+    let (notification_id, _) = cluster.state.outbox.pending.first().expect("the job was canceled");
+    let acknowledge = PortalCommand::Acknowledge(*notification_id, Some("404".into()));
+    cluster.ok(Actor::User(portal_id), Command::Portal(acknowledge));
 }
 
 #[test]
 fn the_subject_identifies_a_user_and_groups_set_their_roles() {
-    let (mut lab, portal) = with_portal();
-    lab.refused(portal, sign_in("1", "cy", None));
-    lab.refused(portal, sign_in("1", "cy", Some(Role::Admin)));
-    let Reply::Login(cy) = lab.ok(portal, sign_in("1", "cy", Some(Role::User))) else { panic!() };
-    let job = lab.submit_as(Actor::User(cy), single());
-    lab.refused(portal, sign_in("2", "cy", Some(Role::User)));
-    lab.refused(
-        lab.user(),
-        Command::Access(Access::SetUser { user: cy, unix: None, grants: Vec::new() }),
+    let (mut cluster, portal) = with_portal();
+    // A new user needs a role, and the portal cannot create an administrator.
+    cluster.refused(portal, sign_in("1", "cy", None));
+    cluster.refused(portal, sign_in("1", "cy", Some(Role::Admin)));
+    let Reply::Login(user) = cluster.ok(portal, sign_in("1", "cy", Some(Role::User))) else {
+        panic!()
+    };
+    let job = cluster.submit_as(Actor::User(user), single());
+    // The name is taken by a user with another subject.
+    cluster.refused(portal, sign_in("2", "cy", Some(Role::User)));
+    // The user's roles come from the identity provider, so an administrator cannot set them.
+    cluster.refused(
+        cluster.user(),
+        Command::Access(Access::SetUser { user, unix: None, grants: Vec::new() }),
     );
-    assert_eq!(lab.ok(portal, sign_in("1", "renamed", None)), Reply::Login(cy));
-    assert!(lab.state.principals[cy].grants.is_empty() && lab.state.jobs[job].waits.held.is_some());
-    lab.ok(lab.user(), Command::Access(Access::DisableUser { user: cy, disabled: true }));
+    assert_eq!(cluster.ok(portal, sign_in("1", "renamed", None)), Reply::Login(user));
+    assert!(
+        cluster.state.principals[user].grants.is_empty()
+            && cluster.state.jobs[job].waits.held.is_some()
+    );
+    cluster.ok(cluster.user(), Command::Access(Access::DisableUser { user, disabled: true }));
     assert_eq!(
-        lab.refused(portal, sign_in("1", "cy", Some(Role::User))).code(),
+        cluster.refused(portal, sign_in("1", "cy", Some(Role::User))).code(),
         ErrorCode::Revoked
     );
 }
 
 #[test]
 fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
-    let (mut lab, portal) = with_portal();
-    let Actor::User(bo) = lab.add_user("bo", grants(Some(Role::Operator))) else { panic!() };
-    let link = |roles| Command::Portal(PortalCommand::SetSso(bo, roles));
-    for command in
-        [sign_in("1", "bo", Some(Role::User)), session(1, bo), link_subject(bo, "1"), invite(1, bo)]
-    {
-        lab.refused(portal, command);
+    let (mut cluster, portal) = with_portal();
+    let Actor::User(user) = cluster.add_user("bo", grants(Some(Role::Operator))) else { panic!() };
+    for command in [
+        sign_in("1", "bo", Some(Role::User)),
+        session(1, user),
+        link_subject(user, "1"),
+        invite(1, user),
+    ] {
+        cluster.refused(portal, command);
     }
-    lab.ok(lab.user(), link_subject(bo, "1"));
-    for other in [Actor::User(lab.add_provider("cloud")), lab.user()] {
-        assert_eq!(lab.refused(other, sign_in("1", "bo", None)).code(), ErrorCode::NotAllowed);
+    cluster.ok(cluster.user(), link_subject(user, "1"));
+    for non_portal_actor in [Actor::User(cluster.add_provider("cloud")), cluster.user()] {
+        assert_eq!(
+            cluster.refused(non_portal_actor, sign_in("1", "bo", None)).code(),
+            ErrorCode::NotAllowed
+        );
     }
-    lab.ok(portal, sign_in("1", "bo", None));
-    lab.ok(portal, session(1, bo));
-    assert_eq!(lab.state.principals[bo].grants, grants(Some(Role::Operator)));
-    lab.ok(lab.user(), link(None));
-    lab.refused(portal, session(2, bo));
-    assert_eq!(lab.refused(lab.user(), add_portal("second")).code(), ErrorCode::AlreadyExists);
+    cluster.ok(portal, sign_in("1", "bo", None));
+    cluster.ok(portal, session(1, user));
+    assert_eq!(cluster.state.principals[user].grants, grants(Some(Role::Operator)));
+    let unlink = Command::Portal(PortalCommand::SetSso(user, None));
+    cluster.ok(cluster.user(), unlink);
+    cluster.refused(portal, session(2, user));
+    assert_eq!(
+        cluster.refused(cluster.user(), add_portal("second")).code(),
+        ErrorCode::AlreadyExists
+    );
 }
 
 #[test]
 fn a_name_claims_a_user_only_in_the_log_of_an_earlier_feature_level() {
-    let mut lab = Lab::at_level(feature::TASK_DEADLINES);
-    let Reply::Made(Object::Service(id)) = lab.ok(lab.user(), add_portal("web")) else { panic!() };
-    let portal = Actor::User(id);
-    let [early, late] = ["early", "late"].map(|name| {
-        let Actor::User(user) = lab.add_user(name, grants(Some(Role::Admin))) else { panic!() };
-        lab.ok(lab.user(), Command::Portal(PortalCommand::SetSso(user, Some(RoleSource::Local))));
+    // The last level before `BUDGETS`, which introduced links by subject.
+    let mut cluster = Lab::at_level(feature::TASK_DEADLINES);
+    let Reply::Made(Object::Service(portal_id)) = cluster.ok(cluster.user(), add_portal("web"))
+    else {
+        panic!()
+    };
+    let portal = Actor::User(portal_id);
+    let [early_user, late_user] = ["early", "late"].map(|name| {
+        let Actor::User(user) = cluster.add_user(name, grants(Some(Role::Admin))) else { panic!() };
+        cluster.ok(
+            cluster.user(),
+            Command::Portal(PortalCommand::SetSso(user, Some(RoleSource::Local))),
+        );
         user
     });
-    let claim = sign_in("i 1", "early", None);
-    let Command::Portal(PortalCommand::SignIn(proposed)) = &claim else { panic!() };
-    assert!(lab.state.check_sign_in_name(proposed).is_err());
-    assert_eq!(lab.ok(portal, claim.clone()), Reply::Login(early));
-    assert_eq!(lab.state.check_sign_in_name(proposed), Ok(()));
-    let new = [link_subject(late, "i 2"), invite(1, late), sign_in_with_link("i 2", 1, 1)];
-    assert_eq!(new.each_ref().map(requires), [feature::BUDGETS; 3]);
+    let sign_in_by_name = sign_in("i 1", "early", None);
+    let Command::Portal(PortalCommand::SignIn(proposed)) = &sign_in_by_name else { panic!() };
+    assert!(cluster.state.check_sign_in_name(proposed).is_err());
+    assert_eq!(cluster.ok(portal, sign_in_by_name.clone()), Reply::Login(early_user));
+    assert_eq!(cluster.state.check_sign_in_name(proposed), Ok(()));
+    let newer_commands = [
+        link_subject(late_user, "i 2"),
+        invite(1, late_user),
+        sign_in_with_link("i 2", 1, SECRET_SHA256),
+    ];
+    assert_eq!(newer_commands.each_ref().map(requires), [feature::BUDGETS; 3]);
 
     let raise = Cluster::RaiseFeatureLevel(raise_to(feature::BUDGETS.0));
-    lab.ok(Actor::Leader, Command::Cluster(raise));
-    assert_eq!(lab.refused(portal, sign_in("i 2", "late", None)).code(), ErrorCode::WrongState);
-    assert_eq!(lab.ok(portal, sign_in("i 1", "late", None)), Reply::Login(early));
+    cluster.ok(Actor::Leader, Command::Cluster(raise));
+    assert_eq!(cluster.refused(portal, sign_in("i 2", "late", None)).code(), ErrorCode::WrongState);
+    assert_eq!(cluster.ok(portal, sign_in("i 1", "late", None)), Reply::Login(early_user));
 }
 
 #[test]
 fn a_subject_belongs_to_one_issuer_and_one_user() {
-    let (mut lab, portal) = with_portal();
-    let Actor::User(bo) = lab.add_user("bo", Vec::new()) else { panic!() };
-    lab.ok(lab.user(), link_subject(bo, "https://a 1"));
-    lab.refused(portal, sign_in("https://b 1", "bo", None));
-    assert_eq!(lab.ok(portal, sign_in("https://a/ 1", "other", None)), Reply::Login(bo));
-    lab.refused(lab.user(), link_subject(lab.admin, "https://a 1"));
-    lab.ok(lab.user(), invite(1, lab.admin));
-    lab.refused(portal, sign_in_with_link("https://a 1", 1, 1));
-    lab.ok(lab.user(), link_subject(bo, "https://b 1"));
-    lab.refused(portal, sign_in("https://a 1", "bo", None));
+    let (mut cluster, portal) = with_portal();
+    let Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
+    cluster.ok(cluster.user(), link_subject(user, "https://a 1"));
+    cluster.refused(portal, sign_in("https://b 1", "bo", None));
+    // A trailing slash does not make it another issuer.
+    assert_eq!(cluster.ok(portal, sign_in("https://a/ 1", "other", None)), Reply::Login(user));
+    cluster.refused(cluster.user(), link_subject(cluster.admin, "https://a 1"));
+    cluster.ok(cluster.user(), invite(1, cluster.admin));
+    cluster.refused(portal, sign_in_with_link("https://a 1", 1, SECRET_SHA256));
+    cluster.ok(cluster.user(), link_subject(user, "https://b 1"));
+    cluster.refused(portal, sign_in("https://a 1", "bo", None));
 }
 
 #[test]
 fn a_link_works_once_until_it_expires_or_is_withdrawn() {
-    let (mut lab, portal) = with_portal();
-    let actor @ Actor::User(bo) = lab.add_user("bo", Vec::new()) else { panic!() };
+    let (mut cluster, portal) = with_portal();
+    let user_actor @ Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
     let withdrawals = [
-        Command::Portal(PortalCommand::SetSso(bo, None)),
-        Command::Access(Access::RevokeUser(bo)),
-        link_subject(bo, "i 0"),
-        invite(2, bo),
+        Command::Portal(PortalCommand::SetSso(user, None)),
+        Command::Access(Access::RevokeUser(user)),
+        link_subject(user, "i 0"),
+        invite(2, user),
     ];
     for withdrawal in withdrawals {
-        lab.ok(lab.user(), invite(1, bo));
-        lab.ok(lab.user(), withdrawal);
-        assert_eq!(lab.refused(portal, sign_in_with_link("i 1", 1, 1)), Rejection::BadToken);
+        cluster.ok(cluster.user(), invite(1, user));
+        cluster.ok(cluster.user(), withdrawal);
+        assert_eq!(
+            cluster.refused(portal, sign_in_with_link("i 1", 1, SECRET_SHA256)),
+            Rejection::BadToken
+        );
     }
-    lab.wait(60_000);
-    assert_eq!(lab.refused(portal, sign_in_with_link("i 1", 2, 1)), Rejection::BadToken);
+    cluster.wait(TOKEN_LIFETIME_MS);
+    assert_eq!(
+        cluster.refused(portal, sign_in_with_link("i 1", 2, SECRET_SHA256)),
+        Rejection::BadToken
+    );
 
-    lab.refused(actor, invite(3, bo));
-    lab.ok(lab.user(), invite(3, bo));
-    lab.ok(actor, session(4, bo));
-    lab.refused(Actor::Bearer, redeem(3));
-    lab.refused(portal, sign_in_with_link("i 1", 4, 1));
-    lab.refused(portal, sign_in_with_link("i 1", 3, 2));
-    assert_eq!(lab.ok(portal, sign_in_with_link("i 1", 3, 1)), Reply::Login(bo));
-    lab.refused(portal, sign_in_with_link("i 2", 3, 1));
-    assert_eq!(lab.ok(portal, sign_in("i 1", "other", None)), Reply::Login(bo));
+    // Only an administrator creates link tokens.
+    cluster.refused(user_actor, invite(3, user));
+    cluster.ok(cluster.user(), invite(3, user));
+    cluster.ok(user_actor, session(4, user));
+    // Link tokens and session tokens are not interchangeable.
+    cluster.refused(Actor::Bearer, redeem(3));
+    cluster.refused(portal, sign_in_with_link("i 1", 4, SECRET_SHA256));
+    cluster.refused(portal, sign_in_with_link("i 1", 3, WRONG_SECRET_SHA256));
+    assert_eq!(cluster.ok(portal, sign_in_with_link("i 1", 3, SECRET_SHA256)), Reply::Login(user));
+    cluster.refused(portal, sign_in_with_link("i 2", 3, SECRET_SHA256));
+    assert_eq!(cluster.ok(portal, sign_in("i 1", "other", None)), Reply::Login(user));
 }
 
 #[test]
 fn session_tokens_are_personal_limited_and_revocable() {
-    let mut lab = Lab::new();
-    let actor @ Actor::User(bo) = lab.add_user("bo", Vec::new()) else { panic!() };
-    lab.refused(lab.user(), session(1, bo));
-    for token in 1..=16 {
-        lab.ok(actor, session(token, bo));
+    let mut cluster = Lab::new();
+    let user_actor @ Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
+    cluster.refused(cluster.user(), session(1, user));
+    // A user may have 16 session tokens.
+    for token_number in 1..=16 {
+        cluster.ok(user_actor, session(token_number, user));
     }
-    lab.refused(actor, session(17, bo));
-    assert_eq!(lab.ok(Actor::Bearer, redeem(1)), Reply::Session { user: bo, life_ms: 60_000 });
-    lab.refused(Actor::Bearer, redeem(1));
-    lab.ok(lab.user(), Command::Access(Access::RevokeUser(bo)));
-    lab.refused(Actor::Bearer, redeem(2));
+    cluster.refused(user_actor, session(17, user));
     assert_eq!(
-        [session(1, bo), add_portal("a"), sign_in("1", "a", None)].each_ref().map(requires),
+        cluster.ok(Actor::Bearer, redeem(1)),
+        Reply::Session { user, life_ms: TOKEN_LIFETIME_MS }
+    );
+    cluster.refused(Actor::Bearer, redeem(1));
+    cluster.ok(cluster.user(), Command::Access(Access::RevokeUser(user)));
+    cluster.refused(Actor::Bearer, redeem(2));
+    assert_eq!(
+        [session(1, user), add_portal("a"), sign_in("1", "a", None)].each_ref().map(requires),
         [feature::PORTAL; 3]
     );
 }
 
-fn fail_three_times(lab: &mut Lab) -> JobId {
+/// Runs a job whose three attempts all fail, and which subscribes to starts, retries and its
+/// outcome.
+fn fail_three_times(cluster: &mut Lab) -> JobId {
     let yaml = "command: a\nnotify: [{on: [started, retried, failed, ended], webhook: a}]";
-    let mut plan = single();
-    plan.notify = subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify);
-    plan.retry.user = 2;
-    let node = lab.join("n", 4, &[]);
-    let job = lab.submit(plan);
+    let mut compiled = single();
+    compiled.notify = subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify);
+    compiled.retry.user = 2;
+    let node = cluster.join("n", 4, &[]);
+    let job = cluster.submit(compiled);
     for _ in 0..3 {
-        lab.wait(600_000);
-        let allocation = lab.place(job, TaskRange::between(0, 1), &[node]);
-        lab.run_to_end(node, allocation, ExitCause::Exited(1));
+        cluster.wait(600_000);
+        let allocation = cluster.place(job, TaskRange::between(0, 1), &[node]);
+        cluster.run_to_end(node, allocation, ExitCause::Exited(1));
     }
     job
 }
 
 #[test]
 fn notifications_wait_in_the_state_and_repeated_events_are_merged() {
-    let (mut lab, portal) = with_portal();
-    let job = fail_three_times(&mut lab);
-    let pending = State::from_bytes(&lab.state.to_bytes()).unwrap().outbox.pending;
+    let (mut cluster, portal) = with_portal();
+    let job = fail_three_times(&mut cluster);
+    let pending = State::from_bytes(&cluster.state.to_bytes()).unwrap().outbox.pending;
     let triggers: Vec<_> =
         pending.iter().map(|(_, notification)| notification.subscription.trigger).collect();
     assert_eq!(triggers, [Trigger::Started, Trigger::Retried, Trigger::Failed]);
-    lab.ok(
-        portal,
-        Command::Portal(PortalCommand::Acknowledge(
-            *pending.first().unwrap().0,
-            Some("404".into()),
-        )),
+    let (notification_id, _) = pending.first().unwrap();
+    let acknowledge = PortalCommand::Acknowledge(*notification_id, Some("404".into()));
+    cluster.ok(portal, Command::Portal(acknowledge));
+    assert_eq!(
+        (cluster.state.outbox.pending.len(), &*cluster.state.outbox.failures[job]),
+        (2, "404")
     );
-    assert_eq!((lab.state.outbox.pending.len(), &*lab.state.outbox.failures[job]), (2, "404"));
-    lab.job(JobCommand::Remove(job));
-    assert_eq!(lab.state.outbox, Default::default());
+    cluster.job(JobCommand::Remove(job));
+    assert_eq!(cluster.state.outbox, Default::default());
 }

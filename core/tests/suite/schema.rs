@@ -26,21 +26,21 @@ use yard_core::state::{Schema, State, slice_name};
 /// A state with a record of every kind. A type without a record is not hashed, so a change to it
 /// would go undetected.
 fn sample_state(level: FeatureLevel) -> State {
-    let mut lab = Lab::at_level(level);
+    let mut cluster = Lab::at_level(level);
     let voters = [MemberId(1), MemberId(2)].into();
-    let joint = Some([MemberId(1)].into());
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint }));
-    add_pools_and_queues(&mut lab);
+    let next_voters = Some([MemberId(1)].into());
+    cluster.ok(Actor::Leader, Command::Cluster(Cluster::Members { voters, joint: next_voters }));
+    add_pools_and_queues(&mut cluster);
     if level >= feature::POOL_VOLUMES {
-        add_pool_volumes(&mut lab);
+        add_pool_volumes(&mut cluster);
     }
-    add_jobs(&mut lab);
+    add_jobs(&mut cluster);
     if level >= feature::CAPABILITIES {
-        add_capabilities(&mut lab);
+        add_capabilities(&mut cluster);
     }
     if level >= feature::JOB_DATA {
         let code = CodeRef { tree: [8; 32], bytes: 9, files: 1, revision: None };
-        lab.submit(JobPlan { code: Some(Box::new(code)), ..single() });
+        cluster.submit(JobPlan { code: Some(Box::new(code)), ..single() });
     }
     if level >= feature::FILE_SERVERS {
         let keys = LocalityKeys {
@@ -48,103 +48,122 @@ fn sample_state(level: FeatureLevel) -> State {
             packages: Some(LocalityKey(4)),
             image: None,
         };
-        lab.submit(JobPlan { locality: Some(keys.into()), ..single() });
+        cluster.submit(JobPlan { locality: Some(keys.into()), ..single() });
     }
     if level >= feature::RECOVERY {
-        add_arbiters(&mut lab);
-        add_checkpoints(&mut lab);
-        let node = lab.join("spot", 4, &[]);
+        add_arbiters(&mut cluster);
+        add_checkpoints(&mut cluster);
+        let node = cluster.join("spot", 4, &[]);
         let kind = NoticeKind::Down;
-        let plan = Some(NoticePlan { kind, name: "Reboot".into(), in_ms: 90_000, lead_ms: 9 });
-        lab.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan }));
-        add_repairs(&mut lab);
+        let notice = Some(NoticePlan { kind, name: "Reboot".into(), in_ms: 90_000, lead_ms: 9 });
+        cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Notice { node, plan: notice }));
+        add_repairs(&mut cluster);
     }
     if level >= feature::IMAGES {
-        add_images(&mut lab);
+        add_images(&mut cluster);
     }
-    add_users_and_tokens(&mut lab);
+    add_users_and_tokens(&mut cluster);
     if level >= feature::PROVISIONING {
-        add_managed_pools(&mut lab);
+        add_managed_pools(&mut cluster);
     }
     if level >= feature::PORTAL {
-        crate::portal::populate(&mut lab);
+        crate::portal::populate(&mut cluster);
     }
     if level >= feature::SHARING {
-        crate::sharing::populate(&mut lab);
+        crate::sharing::populate(&mut cluster);
     }
     // Tick until the incremental digest has covered the whole state.
     for _ in 0..50 {
-        lab.wait(100);
+        cluster.wait(100);
     }
-    lab.state
+    cluster.state
 }
 
-/// A spot pool with an error, a back-off, and machines that drain, are lost and are deleted.
-fn add_managed_pools(lab: &mut Lab) {
-    let provider = lab.add_provider("cloud");
+/// Adds a spot pool with an error and a back-off, and machines that are draining, lost and deleted.
+fn add_managed_pools(cluster: &mut Lab) {
+    let provider = cluster.add_provider("cloud");
     let host = "h".into();
     let version = "1".into();
     let driver = "qemu".into();
     let account = "a".into();
     let instance = Instance { host, version, driver, account };
-    lab.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
-    let fallback =
-        (lab.state.feature_level >= yard_core::feature::PORTAL).then_some(Capacity::Dedicated);
-    let settings =
-        Provisioning { capacity: Capacity::Spot, fallback, ..machines::provisioning(provider) };
-    let pool = lab.add_managed_pool("spot", settings);
+    cluster.provision(ProvisionCommand::SetInstance(provider, Some(instance)));
+    let fallback_capacity_type =
+        (cluster.state.feature_level >= feature::PORTAL).then_some(Capacity::Dedicated);
+    let settings = Provisioning {
+        capacity: Capacity::Spot,
+        fallback: fallback_capacity_type,
+        ..machines::provisioning(provider)
+    };
+    let pool = cluster.add_managed_pool("spot", settings);
     let capacity_order = Some(CapacityOrder::SpotFirst);
-    let set = QueueChange { capacity_order, ..QueueChange::default() };
-    lab.ok(lab.user(), Command::Holder(Holder::AddQueue("cheap".into(), set)));
-    let ids = lab.order_machines(pool, 4);
-    let nodes = [0, 1, 2].map(|index| lab.boot_machine(ids[index], 1));
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 1 }));
+    let queue_config = QueueChange { capacity_order, ..QueueChange::default() };
+    cluster.ok(cluster.user(), Command::Holder(Holder::AddQueue("cheap".into(), queue_config)));
+    let machine_ids = cluster.order_machines(pool, 4);
+    let nodes = [0, 1, 2].map(|index| cluster.boot_machine(machine_ids[index], 1));
+    cluster.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 1 }));
     let reason = Reason::Unhealthy;
-    let running = RunningJobs::Terminate;
-    lab.provision(ProvisionCommand::Drain { machine: ids[0], reason, running });
-    lab.evacuate(ids[0], Some(Unsaved { bytes: 9, jobs: vec![JobId(0)], why: "full".into() }));
-    lab.observe(ids[0], |name| Observation::BootLog(name, "panic".into()));
-    let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
-    let job = lab.submit(single());
-    lab.place(job, TaskRange::one(0), &[nodes[1]]);
-    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
-    lab.lose(nodes[1]);
-    lab.observe(ids[2], |machine| Observation::Stopped { machine, reclaimed: true });
-    lab.observe(ids[2], Observation::Deleted);
+    let drain_policy = RunningJobs::Terminate;
+    cluster.provision(ProvisionCommand::Drain {
+        machine: machine_ids[0],
+        reason,
+        running: drain_policy,
+    });
+    cluster.evacuate(
+        machine_ids[0],
+        Some(Unsaved { bytes: 9, jobs: vec![JobId(0)], why: "full".into() }),
+    );
+    cluster.observe(machine_ids[0], |name| Observation::BootLog(name, "panic".into()));
+    let promises = current_promises(cluster);
+    let job = cluster.submit(single());
+    cluster.place(job, TaskRange::one(0), &[nodes[1]]);
+    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.lose(nodes[1]);
+    cluster.observe(machine_ids[2], |machine| Observation::Stopped { machine, reclaimed: true });
+    cluster.observe(machine_ids[2], Observation::Deleted);
     let error = ProviderError { kind: ErrorKind::Capacity, message: "none".into() };
-    lab.observe(ids[3], |name| Observation::CreateFailed(name, error));
-    if lab.state.feature_level >= feature::BUDGETS {
-        lab.wait(10);
+    cluster.observe(machine_ids[3], |name| Observation::CreateFailed(name, error));
+    if cluster.state.feature_level >= feature::BUDGETS {
+        cluster.wait(10);
         let key = BudgetKey { scope: BudgetScope::Pool(pool), period: BudgetPeriod::Month };
         let webhook = Some("ops".into());
         let budget =
             BudgetSettings { limit_micros: 1, warn_percent: 80, stops_jobs: false, webhook };
-        lab.ok(lab.user(), Command::Provision(ProvisionCommand::SetBudget(key, Some(budget))));
+        cluster
+            .ok(cluster.user(), Command::Provision(ProvisionCommand::SetBudget(key, Some(budget))));
     }
 }
 
-/// A gang with a spare that has lost a node, and one that waits for its repair.
-fn add_repairs(lab: &mut Lab) {
-    let nodes = ["r0", "r1", "r2"].map(|name| lab.join(name, 4, &[]));
-    let sizing = Some(Sizing { group: 0, spares: 1, regrow_after_ms: 9 });
-    let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
-    let [first, _] = [0, 1].map(|_| {
-        let job = lab.submit(JobPlan { sizing, ..gang(3, 1) });
-        lab.place(job, TaskRange::one(0), &nodes)
-    });
-    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
-    lab.lose(nodes[0]);
-    lab.reap(nodes[1], first);
+/// The resources that the scheduler has promised to pending tasks. Each plan replaces them, so a
+/// caller commits them again after a placement.
+fn current_promises(cluster: &Lab) -> Vec<Promise> {
+    cluster.state.reservations.iter().map(|(_, promise)| promise.clone()).collect()
 }
 
-/// Values derived from volume definitions are stored too, so cover each kind of option, and a
-/// secret.
-fn add_pool_volumes(lab: &mut Lab) {
-    let user = lab.user();
-    let workspace = lab.workspace;
+/// Adds two gangs with a spare each, and loses a node of both. Only the first is then reaped on a
+/// surviving node, so they are in different stages of their repair.
+fn add_repairs(cluster: &mut Lab) {
+    let nodes = ["r0", "r1", "r2"].map(|name| cluster.join(name, 4, &[]));
+    let sizing = Some(Sizing { group: 0, spares: 1, regrow_after_ms: 9 });
+    let promises = current_promises(cluster);
+    let [first_allocation, _] = [0, 1].map(|_| {
+        let job = cluster.submit(JobPlan { sizing, ..gang(3, 1) });
+        cluster.place(job, TaskRange::one(0), &nodes)
+    });
+    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.lose(nodes[0]);
+    cluster.reap(nodes[1], first_allocation);
+}
+
+/// Adds a pool with volumes, and an attempt in it. The state also stores values that are derived
+/// from volume definitions, so these cover each kind of option, and a secret.
+fn add_pool_volumes(cluster: &mut Lab) {
+    let admin = cluster.user();
+    let workspace = cluster.workspace;
     let name = "ssh-key".to_string();
     let ciphertext = vec![7; 40];
-    lab.ok(user, Command::Access(Access::PutSecret { workspace, name, ciphertext, version: 1 }));
+    cluster
+        .ok(admin, Command::Access(Access::PutSecret { workspace, name, ciphertext, version: 1 }));
     let volumes = [
         ("files", r#"{"kind":"ssh","source":"a@b:/c","options":{"port":"22"},"secret":"ssh-key"}"#),
         ("local", r#"{"kind":"local","source":"/sets"}"#),
@@ -154,192 +173,218 @@ fn add_pool_volumes(lab: &mut Lab) {
             r#"{"kind":"nfs","source":"nas:/sets","options":{"version":"4.2"},"read_only":true}"#,
         ),
     ];
-    let mut mounts = Vec::new();
+    let mut pool_volumes = Vec::new();
     for (name, definition) in volumes {
         let name = name.to_string();
         let definition = definition.to_string();
-        mounts.push(PoolMount { workspace, name: name.clone(), path: format!("/data/{name}") });
-        lab.ok(user, Command::Holder(Holder::AddMount { workspace, name, definition }));
+        pool_volumes.push(PoolMount {
+            workspace,
+            name: name.clone(),
+            path: format!("/data/{name}"),
+        });
+        cluster.ok(admin, Command::Holder(Holder::AddMount { workspace, name, definition }));
     }
-    let set = PoolChange { mounts: Some(mounts), ..PoolChange::default() };
+    let pool_config = PoolChange { mounts: Some(pool_volumes), ..PoolChange::default() };
     let Reply::Made(Object::Pool(pool)) =
-        lab.ok(user, Command::Holder(Holder::AddPool("files".into(), set)))
+        cluster.ok(admin, Command::Holder(Holder::AddPool("files".into(), pool_config)))
     else {
         panic!("no pool")
     };
-    assert_eq!(lab.state.pools[pool].able.as_ref().map(Vec::len), Some(8));
-    // An attempt in the pool, whose writes must be saved.
-    let home = std::mem::replace(&mut lab.pool, pool);
-    let node = lab.join("d", 4, &[]);
-    lab.pool = home;
-    let reported = ["mount.custom.juicefs", "mount.local", "mount.nfs", "mount.ssh", "save"];
-    let reported =
-        reported.map(|name| Capability { name: name.into(), found: "".into(), lacks: None });
-    let inventory =
-        Inventory { capabilities: Some(reported.into()), ..(*lab.state.nodes[node].facts).clone() };
-    lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-    let job = lab.submit(single());
-    let allocation = lab.place(job, TaskRange::one(0), &[node]);
-    assert_eq!(lab.state.allocations[allocation].saves, Some(true));
+    assert_eq!(cluster.state.pools[pool].able.as_ref().map(Vec::len), Some(8));
+    // An attempt in the pool. Its writes to the volumes must be flushed before it finishes.
+    let default_pool = std::mem::replace(&mut cluster.pool, pool);
+    let node = cluster.join("d", 4, &[]);
+    cluster.pool = default_pool;
+    let capability_names =
+        ["mount.custom.juicefs", "mount.local", "mount.nfs", "mount.ssh", "save"];
+    let capabilities = capability_names.map(|name| Capability {
+        name: name.into(),
+        found: "".into(),
+        lacks: None,
+    });
+    let inventory = Inventory {
+        capabilities: Some(capabilities.into()),
+        ..(*cluster.state.nodes[node].facts).clone()
+    };
+    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    let job = cluster.submit(single());
+    let allocation = cluster.place(job, TaskRange::one(0), &[node]);
+    assert_eq!(cluster.state.allocations[allocation].saves, Some(true));
 }
 
-fn add_arbiters(lab: &mut Lab) {
+/// Adds a pool with its own fence time, and a node that becomes the only arbiter.
+fn add_arbiters(cluster: &mut Lab) {
     let fence_ms = Some(20_000);
     let isolation = Some(IsolationClass::Tolerant);
-    let set = PoolChange { fence_ms, isolation, ..PoolChange::default() };
-    lab.ok(lab.user(), Command::Holder(Holder::AddPool("patient".into(), set)));
-    let node = lab.join("arbiter", 4, &[]);
-    let reported = [capability::FENCING, capability::GANG];
-    let reported =
-        reported.map(|name| Capability { name: name.into(), found: "7101".into(), lacks: None });
-    let inventory =
-        Inventory { capabilities: Some(reported.into()), ..(*lab.state.nodes[node].facts).clone() };
-    lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-    lab.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 0 }));
-    assert_eq!(*lab.state.rolls.present, [node]);
+    let pool_config = PoolChange { fence_ms, isolation, ..PoolChange::default() };
+    cluster.ok(cluster.user(), Command::Holder(Holder::AddPool("patient".into(), pool_config)));
+    let node = cluster.join("arbiter", 4, &[]);
+    let capability_names = [capability::FENCING, capability::GANG];
+    let capabilities = capability_names.map(|name| Capability {
+        name: name.into(),
+        found: "7101".into(),
+        lacks: None,
+    });
+    let inventory = Inventory {
+        capabilities: Some(capabilities.into()),
+        ..(*cluster.state.nodes[node].facts).clone()
+    };
+    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    cluster.ok(Actor::Leader, Command::Cluster(Cluster::CallRoll { after: 0 }));
+    assert_eq!(*cluster.state.rolls.present, [node]);
 }
 
-fn add_users_and_tokens(lab: &mut Lab) {
-    let user = lab.user();
-    let workspace = lab.workspace;
+fn add_users_and_tokens(cluster: &mut Lab) {
+    let admin = cluster.user();
+    let workspace = cluster.workspace;
     let grant = Grant { workspace: Some(workspace), role: Role::User };
-    lab.add_user("ann", vec![grant]);
+    cluster.add_user("ann", vec![grant]);
     let secret_sha256 = [5; 32];
-    let life_ms = 60_000;
-    let add = |number, scope| {
-        let token = TokenId::from_u128(number);
-        Command::Access(Access::AddToken { token, secret_sha256, scope, life_ms })
+    let lifetime_ms = 60_000;
+    let add_token = |token_number, scope| {
+        let token = TokenId::from_u128(token_number);
+        Command::Access(Access::AddToken { token, secret_sha256, scope, life_ms: lifetime_ms })
     };
-    lab.ok(user, add(90, Scope::Login(PrincipalId(1))));
-    lab.ok(user, add(91, Scope::Member));
+    cluster.ok(admin, add_token(90, Scope::Login(PrincipalId(1))));
+    cluster.ok(admin, add_token(91, Scope::Member));
     let join = Access::JoinMember {
         token: TokenId::from_u128(91),
         secret_sha256,
         key_sha256: [6; 32],
         address: "c:7100".into(),
-        level_max: lab.state.feature_level,
+        level_max: cluster.state.feature_level,
     };
-    lab.ok(Actor::Bearer, Command::Access(join));
+    cluster.ok(Actor::Bearer, Command::Access(join));
     for command in [
         Access::Revoke { serial: vec![1, 2], reason: "lost".into(), expires_wall_ms: u64::MAX },
         Access::PutSecret { workspace, name: "key".into(), ciphertext: vec![7; 40], version: 1 },
     ] {
-        lab.ok(user, Command::Access(command));
+        cluster.ok(admin, Command::Access(command));
     }
 }
 
-fn add_pools_and_queues(lab: &mut Lab) {
-    let user = lab.user();
-    let queue = lab.queue;
+fn add_pools_and_queues(cluster: &mut Lab) {
+    let admin = cluster.user();
+    let queue = cluster.queue;
     let variables = vec![("A".to_string(), "b".to_string())];
     let setup = Setup { command: "true".into(), variables, timeout_ms: 60_000 };
-    let limit = HolderLimit { jobs: Some(100), ..HolderLimit::default() };
+    let quota = HolderLimit { jobs: Some(100), ..HolderLimit::default() };
     for command in [
         Holder::AddPool("h100".into(), PoolChange::default()),
         Holder::AddQueue("night".into(), QueueChange::default()),
         Holder::SetSetting("a".into(), Some("b".into())),
-        Holder::SetLimit(LimitScope::Queue(queue), Some(limit)),
-        Holder::AddMount { workspace: lab.workspace, name: "data".into(), definition: "{}".into() },
-        Holder::SetSetup(PoolId(lab.pool.0 + 1), Some(setup)),
+        Holder::SetLimit(LimitScope::Queue(queue), Some(quota)),
+        Holder::AddMount {
+            workspace: cluster.workspace,
+            name: "data".into(),
+            definition: "{}".into(),
+        },
+        Holder::SetSetup(PoolId(cluster.pool.0 + 1), Some(setup)),
     ] {
-        lab.ok(user, Command::Holder(command));
+        cluster.ok(admin, Command::Holder(command));
     }
 }
 
-fn add_jobs(lab: &mut Lab) {
-    let a = lab.join("a", 4, &["H100", "H100"]);
-    let b = lab.join("b", 4, &[]);
-    let done = lab.submit(single());
-    let allocation = lab.place(done, TaskRange::one(0), &[a]);
-    lab.run_to_end(a, allocation, ExitCause::Exited(0));
-    let failed = lab.submit(single());
-    let allocation = lab.place(failed, TaskRange::one(0), &[b]);
-    lab.run_to_end(b, allocation, ExitCause::Exited(3));
-    let running = lab.submit(gang(2, 1));
-    let allocation = lab.place(running, TaskRange::one(0), &[a, b]);
-    lab.report(a, allocation, ReportKind::Ready);
-    let long = lab.submit(array(7));
-    let trained = lab.submit(with_gpus(1));
-    let share = ShareChoice { node: a, group: 0, gpus: devices([0]) };
-    let placement = Placement { job: trained, tasks: vec![TaskRange::one(0)], shares: vec![share] };
-    let allocation = lab.try_place(placement).unwrap();
-    lab.wait(3_600_000);
-    lab.run_to_end(a, allocation, ExitCause::Exited(0));
-    let mut waits = single();
-    waits.after.any = vec![running];
-    lab.submit(waits);
-    if lab.state.feature_level >= feature::REQUIRED_PATHS {
-        let needs = RequiredPaths { workdir: Some("/share".into()), program: None, inputs: None };
-        let lost = lab.submit(JobPlan { needs: Some(needs), ..single() });
-        let allocation = lab.place(lost, TaskRange::one(0), &[a]);
-        lab.run_to_end(a, allocation, ExitCause::PrepareFailed(PrepareStep::Workdir));
+fn add_jobs(cluster: &mut Lab) {
+    let node_a = cluster.join("a", 4, &["H100", "H100"]);
+    let node_b = cluster.join("b", 4, &[]);
+    let succeeded_job = cluster.submit(single());
+    let allocation = cluster.place(succeeded_job, TaskRange::one(0), &[node_a]);
+    cluster.run_to_end(node_a, allocation, ExitCause::Exited(0));
+    let failed_job = cluster.submit(single());
+    let allocation = cluster.place(failed_job, TaskRange::one(0), &[node_b]);
+    cluster.run_to_end(node_b, allocation, ExitCause::Exited(3));
+    let gang_job = cluster.submit(gang(2, 1));
+    let allocation = cluster.place(gang_job, TaskRange::one(0), &[node_a, node_b]);
+    cluster.report(node_a, allocation, ReportKind::Ready);
+    let pending_array = cluster.submit(array(7));
+    let gpu_job = cluster.submit(with_gpus(1));
+    let assignment = ShareChoice { node: node_a, group: 0, gpus: devices([0]) };
+    let placement =
+        Placement { job: gpu_job, tasks: vec![TaskRange::one(0)], shares: vec![assignment] };
+    let allocation = cluster.try_place(placement).unwrap();
+    cluster.wait(3_600_000);
+    cluster.run_to_end(node_a, allocation, ExitCause::Exited(0));
+    let mut compiled_dependent = single();
+    compiled_dependent.after.any = vec![gang_job];
+    cluster.submit(compiled_dependent);
+    if cluster.state.feature_level >= feature::REQUIRED_PATHS {
+        let required_paths =
+            RequiredPaths { workdir: Some("/share".into()), program: None, inputs: None };
+        let missing_path_job = cluster.submit(JobPlan { needs: Some(required_paths), ..single() });
+        let allocation = cluster.place(missing_path_job, TaskRange::one(0), &[node_a]);
+        cluster.run_to_end(node_a, allocation, ExitCause::PrepareFailed(PrepareStep::Workdir));
     }
-    let promise = Promise { job: long, task: 0, nodes: vec![a], from_ms: 9_000 };
+    let promise = Promise { job: pending_array, task: 0, nodes: vec![node_a], from_ms: 9_000 };
     let plan = Plan { promises: vec![promise], ..Plan::default() };
-    lab.ok(Actor::Leader, Command::Plan(plan));
-    let mut named = lab.submission(single());
-    named.experiment = Some("sweep".into());
-    let request = lab.request();
-    let command = Command::Job(JobCommand::Submit(Box::new(named)));
-    assert!(lab.apply(lab.user(), Some(request), command).reply.is_ok());
-    lab.wait(5_000);
-    let plan = DrainPlan { in_ms: 60_000, deadline_ms: Some(60_000), reason: "disk".into() };
-    lab.ok(lab.user(), Command::Node(NodeCommand::Drain { node: b, plan }));
+    cluster.ok(Actor::Leader, Command::Plan(plan));
+    let mut experiment_submission = cluster.submission(single());
+    experiment_submission.experiment = Some("sweep".into());
+    let request_id = cluster.request();
+    let command = Command::Job(JobCommand::Submit(Box::new(experiment_submission)));
+    assert!(cluster.apply(cluster.user(), Some(request_id), command).reply.is_ok());
+    cluster.wait(5_000);
+    let schedule = DrainPlan { in_ms: 60_000, deadline_ms: Some(60_000), reason: "disk".into() };
+    cluster.ok(cluster.user(), Command::Node(NodeCommand::Drain { node: node_b, plan: schedule }));
 }
 
-/// A job that has reported a checkpoint, and whose stop waits for another until a deadline.
-fn add_checkpoints(lab: &mut Lab) {
-    let node = lab.join("saves", 4, &[]);
-    lab.enable(node, capability::CHECKPOINT);
+/// Adds a job that has reported a checkpoint, and whose planned stop waits for another checkpoint.
+fn add_checkpoints(cluster: &mut Lab) {
+    let node = cluster.join("saves", 4, &[]);
+    cluster.enable(node, capability::CHECKPOINT);
     let policy = CheckpointPolicy { notice_ms: 120_000, max_grace_ms: 600_000 };
-    let job = lab.submit(JobPlan { checkpoint: Some(policy), ..single() });
-    // Each plan replaces the promises of the one before.
-    let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
-    let allocation = lab.place(job, TaskRange::one(0), &[node]);
-    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
-    lab.start(node, allocation, 1);
-    lab.report(node, allocation, checkpoint(9, false));
-    lab.ok(Actor::Node(node), Command::Node(NodeCommand::GoesDown { node, for_ms: 200_000 }));
+    let job = cluster.submit(JobPlan { checkpoint: Some(policy), ..single() });
+    let promises = current_promises(cluster);
+    let allocation = cluster.place(job, TaskRange::one(0), &[node]);
+    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    cluster.start(node, allocation, 1);
+    let answers_stop = false;
+    cluster.report(node, allocation, checkpoint(9, answers_stop));
+    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::GoesDown { node, for_ms: 200_000 }));
 }
 
-fn add_images(lab: &mut Lab) {
-    let node = lab.join("images", 4, &[]);
-    lab.enable(node, capability::IMAGE);
+fn add_images(cluster: &mut Lab) {
+    let node = cluster.join("images", 4, &[]);
+    cluster.enable(node, capability::IMAGE);
     let keys = LocalityKeys { image: Some(LocalityKey(5)), ..LocalityKeys::default() };
-    let mut plan = JobPlan { locality: Some(keys.into()), ..single() };
-    plan.shape.place.needs = Some(vec![capability::IMAGE.into()]);
-    let job = lab.submit(plan);
-    let promises = lab.state.reservations.iter().map(|(_, promise)| promise.clone()).collect();
-    let allocation = lab.place(job, TaskRange::one(0), &[node]);
-    lab.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
+    let mut compiled = JobPlan { locality: Some(keys.into()), ..single() };
+    compiled.shape.place.needs = Some(vec![capability::IMAGE.into()]);
+    let job = cluster.submit(compiled);
+    let promises = current_promises(cluster);
+    let allocation = cluster.place(job, TaskRange::one(0), &[node]);
+    cluster.ok(Actor::Leader, Command::Plan(Plan { promises, ..Plan::default() }));
     let pin = NodeCommand::PinImage { node, allocation, digest: Digest([7; 32]) };
-    lab.ok(Actor::Node(node), Command::Node(pin));
+    cluster.ok(Actor::Node(node), Command::Node(pin));
     let image = Some("a:1".into());
-    let preload = Some(vec!["b:2".into()]);
-    let pool =
-        Holder::AddPool("images".into(), PoolChange { image, preload, ..PoolChange::default() });
-    lab.ok(lab.user(), Command::Holder(pool));
-    let login = Access::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 };
-    lab.ok(lab.user(), Command::Access(login));
+    let preload_images = Some(vec!["b:2".into()]);
+    let add_pool = Holder::AddPool(
+        "images".into(),
+        PoolChange { image, preload: preload_images, ..PoolChange::default() },
+    );
+    cluster.ok(cluster.user(), Command::Holder(add_pool));
+    let put_credentials =
+        Access::PutRegistryLogin { host: "r.io".into(), ciphertext: vec![1], version: 1 };
+    cluster.ok(cluster.user(), Command::Access(put_credentials));
 }
 
-fn add_capabilities(lab: &mut Lab) {
-    let node = lab.join("c", 4, &[]);
-    let image = Capability { name: "image".into(), found: "6.8".into(), lacks: Some("no".into()) };
-    let capabilities = Some([image].into());
-    let inventory = Inventory { capabilities, ..(*lab.state.nodes[node].facts).clone() };
-    lab.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
-    let mut needs_image = single();
-    needs_image.shape.place.needs = Some(vec!["image".into()]);
-    lab.submit(needs_image);
+fn add_capabilities(cluster: &mut Lab) {
+    let node = cluster.join("c", 4, &[]);
+    let image_capability =
+        Capability { name: "image".into(), found: "6.8".into(), lacks: Some("no".into()) };
+    let capabilities = Some([image_capability].into());
+    let inventory = Inventory { capabilities, ..(*cluster.state.nodes[node].facts).clone() };
+    cluster.ok(Actor::Node(node), Command::Node(NodeCommand::Update { node, inventory }));
+    let mut compiled_image_job = single();
+    compiled_image_job.shape.place.needs = Some(vec!["image".into()]);
+    cluster.submit(compiled_image_job);
 }
 
 /// The hashes of the sample state at `level`, one line per slice.
 fn render_hashes(level: FeatureLevel) -> String {
     let state = sample_state(level);
-    let Schema { number, slices } = state.schema();
-    let line = |slice| format!("{:016x} {}\n", state.slice_hash(slice), slice_name(slice));
-    format!("schema {number}\n") + &(0..slices).map(line).collect::<String>()
+    let Schema { number, slices: slice_count } = state.schema();
+    let render_slice = |slice| format!("{:016x} {}\n", state.slice_hash(slice), slice_name(slice));
+    format!("schema {number}\n") + &(0..slice_count).map(render_slice).collect::<String>()
 }
 
 #[test]
@@ -373,7 +418,9 @@ fn compare_at(level: FeatureLevel) {
 fn the_sample_state_fills_every_slice_but_the_incarnation() {
     let state = sample_state(FEATURE_LEVEL_MAX);
     let empty = State::default();
-    let empty_slices = (64..state.schema().slices)
+    // The first slices hold the jobs, and the sample has too few to fill them all.
+    let job_slice_count = 64;
+    let empty_slices = (job_slice_count..state.schema().slices)
         .filter(|slice| state.slice_hash(*slice) == empty.slice_hash(*slice));
     let empty_slices: Vec<String> = empty_slices.map(slice_name).collect();
     assert_eq!(empty_slices.join(" "), "incarnation");

@@ -1,4 +1,4 @@
-//! Stall detection: when an attempt counts as stalled (`Silent`), and when it is stopped for that.
+//! Stall detection: when an attempt counts as stalled, and when it is stopped for that.
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -12,139 +12,150 @@ use yard_core::limits::STALL_DEFER_MS;
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
-fn stall_report(for_ms: u64) -> ReportKind {
-    ReportKind::Silent { for_ms }
+fn stall_report(inactive_for_ms: u64) -> ReportKind {
+    ReportKind::Silent { for_ms: inactive_for_ms }
 }
 
-fn stalled_since(lab: &Lab, allocation: AllocationId) -> Option<u64> {
-    lab.state.allocations[allocation].silent_since_ms()
+fn stalled_since(cluster: &Lab, allocation: AllocationId) -> Option<u64> {
+    cluster.state.allocations[allocation].silent_since_ms()
 }
 
-/// The start of the stall in each `Silence` event of the last command. `None` clears a stall.
-fn stall_events(lab: &Lab) -> Vec<Option<u64>> {
-    let events = lab.events().iter().filter_map(|event| match event {
+/// The start of the stall in each `StallChanged` event of the last command. `None` clears a stall.
+fn stall_events(cluster: &Lab) -> Vec<Option<u64>> {
+    let events = cluster.events().iter().filter_map(|event| match event {
         Event::Silence { since_ms, .. } => Some(*since_ms),
         _ => None,
     });
     events.collect()
 }
 
-/// A gang that runs on two nodes.
-fn running_gang(lab: &mut Lab, plan: JobPlan) -> (JobId, AllocationId, [NodeId; 2]) {
-    let nodes = [lab.join("a", 4, &[]), lab.join("b", 4, &[])];
-    let job = lab.submit(plan);
-    let allocation = lab.place(job, FIRST_TASK, &nodes);
-    nodes.iter().for_each(|node| drop(lab.report(*node, allocation, ReportKind::Ready)));
-    nodes.iter().for_each(|node| lab.start(*node, allocation, 1));
+/// Submits a gang, and starts it on two new nodes.
+fn running_gang(cluster: &mut Lab, compiled: JobPlan) -> (JobId, AllocationId, [NodeId; 2]) {
+    let nodes = [cluster.join("a", 4, &[]), cluster.join("b", 4, &[])];
+    let job = cluster.submit(compiled);
+    let allocation = cluster.place(job, FIRST_TASK, &nodes);
+    nodes.iter().for_each(|node| drop(cluster.report(*node, allocation, ReportKind::Ready)));
+    nodes.iter().for_each(|node| cluster.start(*node, allocation, 1));
     (job, allocation, nodes)
 }
 
-fn with_kill(plan: JobPlan, kill_ms: u64) -> JobPlan {
-    JobPlan { stall_kill_ms: Some(kill_ms), ..plan }
+fn with_kill(compiled: JobPlan, timeout_ms: u64) -> JobPlan {
+    JobPlan { stall_kill_ms: Some(timeout_ms), ..compiled }
 }
 
 #[test]
 fn a_gang_is_stalled_only_when_all_its_nodes_are() {
-    let mut lab = Lab::new();
-    let (job, allocation, [a, b]) = running_gang(&mut lab, gang(2, 2));
-    lab.wait(700_000);
-    let now_ms = lab.state.now_ms();
-    lab.report(a, allocation, stall_report(600_000));
+    let mut cluster = Lab::new();
+    let (job, allocation, [node_a, node_b]) = running_gang(&mut cluster, gang(2, 2));
+    cluster.wait(700_000);
+    let first_report_at_ms = cluster.state.now_ms();
+    cluster.report(node_a, allocation, stall_report(600_000));
     assert_eq!(
-        (stalled_since(&lab, allocation), stall_events(&lab)),
+        (stalled_since(&cluster, allocation), stall_events(&cluster)),
         (None, vec![]),
         "the other node is active"
     );
-    lab.wait(60_000);
-    lab.report(b, allocation, stall_report(600_000));
+    cluster.wait(60_000);
+    cluster.report(node_b, allocation, stall_report(600_000));
     // The gang's stall begins with that of its last node.
-    let expected = Some(now_ms + 60_000 - 600_000);
-    assert_eq!((stalled_since(&lab, allocation), stall_events(&lab)), (expected, vec![expected]));
-    lab.report(a, allocation, ReportKind::Active);
-    assert_eq!((stalled_since(&lab, allocation), stall_events(&lab)), (None, vec![None]));
-    lab.report(b, allocation, ReportKind::Active);
-    assert_eq!(stall_events(&lab), vec![]);
-    assert_eq!(lab.state.jobs[job].state, JobState::Running, "a warning stops nothing");
+    let expected_since_ms = Some(first_report_at_ms + 60_000 - 600_000);
+    assert_eq!(
+        (stalled_since(&cluster, allocation), stall_events(&cluster)),
+        (expected_since_ms, vec![expected_since_ms])
+    );
+    cluster.report(node_a, allocation, ReportKind::Active);
+    assert_eq!((stalled_since(&cluster, allocation), stall_events(&cluster)), (None, vec![None]));
+    cluster.report(node_b, allocation, ReportKind::Active);
+    assert_eq!(stall_events(&cluster), vec![]);
+    assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the job has no stall timeout");
     // A stall cannot begin before the attempt.
-    lab.report(a, allocation, stall_report(u64::MAX));
-    lab.report(b, allocation, stall_report(u64::MAX));
-    assert_eq!(stalled_since(&lab, allocation), Some(lab.state.allocations[allocation].granted_ms));
+    cluster.report(node_a, allocation, stall_report(u64::MAX));
+    cluster.report(node_b, allocation, stall_report(u64::MAX));
+    assert_eq!(
+        stalled_since(&cluster, allocation),
+        Some(cluster.state.allocations[allocation].granted_ms)
+    );
 }
 
 #[test]
 fn a_gang_is_stalled_when_all_its_remaining_nodes_are() {
-    let mut lab = Lab::new();
-    let (_, allocation, [a, b]) = running_gang(&mut lab, gang(2, 2));
-    lab.wait(700_000);
-    lab.report(a, allocation, stall_report(1_000));
-    lab.exit(b, allocation, ExitCause::Exited(0));
-    assert_eq!(stall_events(&lab), [Some(lab.state.now_ms() - 1_000)]);
+    let mut cluster = Lab::new();
+    let (_, allocation, [node_a, node_b]) = running_gang(&mut cluster, gang(2, 2));
+    cluster.wait(700_000);
+    cluster.report(node_a, allocation, stall_report(1_000));
+    cluster.exit(node_b, allocation, ExitCause::Exited(0));
+    assert_eq!(stall_events(&cluster), [Some(cluster.state.now_ms() - 1_000)]);
     // A stopping attempt is no longer stalled, and no event reports the change.
-    lab.cancel(JobId(0), None);
-    assert_eq!((stalled_since(&lab, allocation), stall_events(&lab)), (None, vec![]));
-    lab.report(a, allocation, stall_report(1_000));
-    assert_eq!(stalled_since(&lab, allocation), None);
+    cluster.cancel(JobId(0), None);
+    assert_eq!((stalled_since(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
+    cluster.report(node_a, allocation, stall_report(1_000));
+    assert_eq!(stalled_since(&cluster, allocation), None);
 }
 
 #[test]
 fn an_attempt_is_stopped_after_the_stall_timeout_of_its_job() {
-    let mut lab = Lab::new();
-    let mut plan = with_kill(gang(2, 2), 3_600_000);
-    plan.retry.user = 1;
-    let (job, allocation, [a, b]) = running_gang(&mut lab, plan);
-    lab.wait(700_000);
-    lab.report(a, allocation, stall_report(600_000));
-    lab.wait(10_000);
-    lab.report(b, allocation, stall_report(600_000));
-    lab.wait(2_990_000);
+    let mut cluster = Lab::new();
+    let mut compiled = with_kill(gang(2, 2), 3_600_000);
+    compiled.retry.user = 1;
+    let (job, allocation, [node_a, node_b]) = running_gang(&mut cluster, compiled);
+    cluster.wait(700_000);
+    cluster.report(node_a, allocation, stall_report(600_000));
+    cluster.wait(10_000);
+    cluster.report(node_b, allocation, stall_report(600_000));
+    cluster.wait(2_990_000);
     // Activity resets the timeout.
-    lab.report(a, allocation, ReportKind::Active);
-    lab.wait(100_000);
-    assert_eq!(lab.state.jobs[job].state, JobState::Running);
-    lab.report(a, allocation, stall_report(50_000));
-    lab.wait(3_549_999);
-    assert_eq!(lab.state.jobs[job].state, JobState::Running);
-    lab.wait(1);
-    assert_eq!(lab.state.jobs[job].state, JobState::Stopping);
-    for node in [a, b] {
-        lab.exit(node, allocation, ExitCause::Stalled);
-        lab.reap(node, allocation);
+    cluster.report(node_a, allocation, ReportKind::Active);
+    cluster.wait(100_000);
+    assert_eq!(cluster.state.jobs[job].state, JobState::Running);
+    cluster.report(node_a, allocation, stall_report(50_000));
+    // One millisecond short of the timeout: the stall began 50 s before the report.
+    cluster.wait(3_549_999);
+    assert_eq!(cluster.state.jobs[job].state, JobState::Running);
+    cluster.wait(1);
+    assert_eq!(cluster.state.jobs[job].state, JobState::Stopping);
+    for node in [node_a, node_b] {
+        cluster.exit(node, allocation, ExitCause::Stalled);
+        cluster.reap(node, allocation);
     }
-    let status = *lab.state.jobs[job].tasks.get(0).unwrap();
+    let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
     assert_eq!((status.cause, status.tries.user), (Some(ExitCause::Stalled), 1));
     assert_eq!(status.phase.state(), TaskState::Backoff, "a stall uses a user retry");
 }
 
 #[test]
 fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
-    let mut lab = Lab::new();
-    let node = lab.join("a", 4, &[]);
-    let job = lab.submit(with_kill(single(), 60_000));
-    let allocation = lab.place(job, FIRST_TASK, &[node]);
-    lab.start(node, allocation, 1);
-    lab.report(node, allocation, stall_report(0));
+    let mut cluster = Lab::new();
+    let node = cluster.join("a", 4, &[]);
+    let job = cluster.submit(with_kill(single(), 60_000));
+    let allocation = cluster.place(job, FIRST_TASK, &[node]);
+    cluster.start(node, allocation, 1);
+    cluster.report(node, allocation, stall_report(0));
     let maintenance = NodeCommand::Maintenance { node, for_ms: 90_000 };
-    lab.ok(Actor::Node(node), Command::Node(maintenance));
-    lab.wait(61_000);
-    assert_eq!(lab.state.jobs[job].state, JobState::Running, "its agent is away");
-    lab.wait(29_000 + STALL_DEFER_MS);
-    assert_eq!(lab.state.jobs[job].state, JobState::Stopping, "the deferral has expired");
+    cluster.ok(Actor::Node(node), Command::Node(maintenance));
+    cluster.wait(61_000);
+    assert_eq!(cluster.state.jobs[job].state, JobState::Running, "the agent is in maintenance");
+    cluster.wait(29_000 + STALL_DEFER_MS);
+    assert_eq!(cluster.state.jobs[job].state, JobState::Stopping, "the deferral has expired");
 }
 
 #[test]
 fn the_stall_timer_restarts_with_the_next_task_of_a_chain() {
-    let mut lab = Lab::new();
-    let node = lab.join("a", 4, &[]);
-    let job = lab.submit(with_kill(array(3), 60_000));
-    let allocation = lab.place(job, TaskRange { first: 0, len: 3 }, &[node]);
-    lab.start(node, allocation, 1);
-    lab.report(node, allocation, stall_report(10_000));
-    assert!(lab.state.allocations[allocation].stall_ms.is_some());
-    lab.exit(node, allocation, ExitCause::Exited(0));
-    assert_eq!((stalled_since(&lab, allocation), stall_events(&lab)), (None, vec![]));
-    lab.start(node, allocation, 1);
-    lab.wait(70_000);
-    assert_eq!(lab.state.jobs[job].state, JobState::Running);
-    lab.report(node, allocation, stall_report(70_000));
-    assert!(lab.states(job).contains("Stopping"), "the timeout has expired: {}", lab.states(job));
+    let mut cluster = Lab::new();
+    let node = cluster.join("a", 4, &[]);
+    let job = cluster.submit(with_kill(array(3), 60_000));
+    let allocation = cluster.place(job, TaskRange { first: 0, len: 3 }, &[node]);
+    cluster.start(node, allocation, 1);
+    cluster.report(node, allocation, stall_report(10_000));
+    assert!(cluster.state.allocations[allocation].stall_ms.is_some());
+    cluster.exit(node, allocation, ExitCause::Exited(0));
+    assert_eq!((stalled_since(&cluster, allocation), stall_events(&cluster)), (None, vec![]));
+    cluster.start(node, allocation, 1);
+    cluster.wait(70_000);
+    assert_eq!(cluster.state.jobs[job].state, JobState::Running);
+    cluster.report(node, allocation, stall_report(70_000));
+    assert!(
+        cluster.states(job).contains("Stopping"),
+        "the timeout has expired: {}",
+        cluster.states(job)
+    );
 }
