@@ -1,5 +1,7 @@
-//! Processes that nobody can end, as people see them: who they are, and what they hold.
+//! Unkillable processes: `yard node show` and `yard why` report them, and their resources stay
+//! allocated.
 
+use crate::exit_code;
 use crate::world::hung_filesystem::HungFilesystem;
 use crate::world::{Cluster, await_some, await_true};
 use std::fs;
@@ -7,55 +9,59 @@ use std::fs;
 #[test]
 fn what_does_not_end_is_told_and_holds_what_it_has_as_root() {
     let cluster = Cluster::start(1);
-    let mut silence = HungFilesystem::mount();
-    let all = cluster.json(&["node", "show", "n1"])["amounts"]["cpu_milli"].as_u64();
-    let all = all.expect("a node has CPUs") as f64 / 1000.0;
-    let file = cluster.home.work().join("job.yaml");
+    let mut filesystem = HungFilesystem::mount();
+    let node_cpu_milli = cluster.json(&["node", "show", "n1"])["amounts"]["cpu_milli"].as_u64();
+    let cpus = node_cpu_milli.expect("a node has CPUs") as f64 / 1000.0;
+    let job_file = cluster.home.work().join("job.yaml");
     let text = format!(
-        "command: [cat, {}]\nresources: {{ cpus: {all}, memory: 32MiB }}\nstop: {{ grace: 1s }}\n",
-        silence.file().display()
+        "command: [cat, {}]\nresources: {{ cpus: {cpus}, memory: 32MiB }}\nstop: {{ grace: 1s }}\n",
+        filesystem.file().display()
     );
-    fs::write(&file, text).expect("a file can be written");
-    let ran = cluster.yard(&["submit", &file.display().to_string()]).ok();
-    let hangs = ran.out.trim().to_string();
-    // Before its request is taken it can still be killed.
-    await_true("it hangs", || silence.is_asked());
-    cluster.yard(&["cancel", &hangs]).ok();
-    let shown = await_some("the node says what does not end", || {
-        let out = cluster.yard(&["node", "show", "n1"]).ok().out;
-        out.contains("killed but has not exited").then_some(out)
+    fs::write(&job_file, text).expect("a file can be written");
+    let submission = cluster.yard(&["submit", &job_file.display().to_string()]).ok();
+    let hung_job = submission.out.trim().to_string();
+    // The process can still be killed until the file system has read its request.
+    await_true("the job is blocked on the file system", || filesystem.is_asked());
+    cluster.yard(&["cancel", &hung_job]).ok();
+    let node_details = await_some("the node reports the unkillable process", || {
+        let stdout = cluster.yard(&["node", "show", "n1"]).ok().out;
+        stdout.contains("killed but has not exited").then_some(stdout)
     });
-    let line = format!("killed but has not exited: job {hangs}, cat (");
-    assert!(shown.contains(&line) && shown.contains("in state D"), "{shown}");
-    let why = cluster.yard(&["why", &hangs]).ok();
+    let stuck_message = format!("killed but has not exited: job {hung_job}, cat (");
+    assert!(
+        node_details.contains(&stuck_message) && node_details.contains("in state D"),
+        "{node_details}"
+    );
+    let why = cluster.yard(&["why", &hung_job]).ok();
     assert!(why.out.contains("killed on n1 and does not end: cat ("), "{why}");
-    assert_eq!(cluster.job(hangs.parse().expect("an id"))["state"], "Stopping");
-    // What it has is nobody else's.
+    assert_eq!(cluster.job(hung_job.parse().expect("an id"))["state"], "Stopping");
+    // The hung job's CPUs stay allocated, so the next job must wait.
     let node = cluster.json(&["node", "show", "n1"]);
     assert_eq!(node["used"]["cpu_milli"], node["amounts"]["cpu_milli"], "{node}");
-    let waits = cluster.submit(&["--", "true"]);
-    let why = await_some("it is known why the next one waits", || {
-        let why = cluster.yard(&["why", &waits.to_string()]).ok();
+    let waiting_job = cluster.submit(&["--", "true"]);
+    let why = await_some("the next job has a pending reason", || {
+        let why = cluster.yard(&["why", &waiting_job.to_string()]).ok();
         why.out.contains("pending reason: Resources\n").then_some(why)
     });
-    let holds = format!("held by job {hangs} (1 node)\n");
-    for part in ["1 of 1 node could ever run it, 0 can now\n", &holds] {
-        assert!(why.out.contains(part), "{part:?} is not in {why}");
+    let blocker_message = format!("held by job {hung_job} (1 node)\n");
+    for expected_text in ["1 of 1 node could ever run it, 0 can now\n", &blocker_message] {
+        assert!(why.out.contains(expected_text), "{expected_text:?} is not in {why}");
     }
-    // Nor is it forgotten with the agent.
+    // The process is still reported after an agent restart.
     cluster.kill("n1");
     cluster.start_again();
-    await_true("the agent that is back says it too", || {
-        cluster.yard(&["node", "show", "n1"]).ok().out.contains(&line)
+    await_true("the restarted agent reports the process", || {
+        cluster.yard(&["node", "show", "n1"]).ok().out.contains(&stuck_message)
     });
-    assert_eq!(cluster.job(waits)["state"], "Queued");
-    silence.abort();
-    assert_eq!(cluster.wait(hangs.parse().expect("an id")), 125);
-    assert_eq!(cluster.wait(waits), 0);
-    await_true("the node has nothing to tell, and all is free", || {
-        let used = &cluster.json(&["node", "show", "n1"])["used"]["cpu_milli"];
-        let told = cluster.yard(&["node", "show", "n1"]).ok().out;
-        let says = |what| told.contains(what);
-        *used == 0 && !says("has not exited") && !says("leftover of job")
+    assert_eq!(cluster.job(waiting_job)["state"], "Queued");
+    filesystem.abort();
+    assert_eq!(cluster.wait(hung_job.parse().expect("an id")), exit_code::NO_STATUS);
+    assert_eq!(cluster.wait(waiting_job), 0);
+    await_true("the node reports no leftover process, and its CPUs are free", || {
+        let used_cpu_milli = &cluster.json(&["node", "show", "n1"])["used"]["cpu_milli"];
+        let details = cluster.yard(&["node", "show", "n1"]).ok().out;
+        *used_cpu_milli == 0
+            && !details.contains("has not exited")
+            && !details.contains("leftover of job")
     });
 }

@@ -1,46 +1,56 @@
-//! What running jobs use, as `yard top` shows it.
+//! `yard top`: the resource usage of running jobs.
 
+use crate::exit_code;
 use crate::world::{Cluster, await_some};
 
 #[test]
 fn what_jobs_use_is_seen_while_they_run() {
     let cluster = Cluster::start(2);
     assert_eq!(cluster.json(&["top"])["items"], serde_json::json!([]));
-    let busy = cluster.submit(&["--name", "busy", "--", "bash", "-c", "while :; do :; done"]);
-    let flags = ["--name", "gang", "--nodes", "2", "--", "sleep", "1000"];
-    let gang = cluster.submit(&flags);
-    let of = |job: u64| {
-        let told = cluster.json(&["top"]);
-        let items = told["items"].as_array().cloned().unwrap_or_default();
+    let busy_job = cluster.submit(&["--name", "busy", "--", "bash", "-c", "while :; do :; done"]);
+    let gang_args = ["--name", "gang", "--nodes", "2", "--", "sleep", "1000"];
+    let gang_job = cluster.submit(&gang_args);
+    let usage_of = |job: u64| {
+        let top = cluster.json(&["top"]);
+        let items = top["items"].as_array().cloned().unwrap_or_default();
         items.into_iter().find(|item| item["job"] == job)
     };
-    let used = await_some("two samples of the busy one", || {
-        of(busy).filter(|item| item["cpu_milli"].as_u64().is_some_and(|milli| milli > 10))
+    let busy_usage = await_some("two samples of the busy job", || {
+        usage_of(busy_job)
+            .filter(|item| item["cpu_milli"].as_u64().is_some_and(|cpu_milli| cpu_milli > 10))
     });
-    assert_eq!((&used["name"], &used["silent_ms"]), (&"busy".into(), &0.into()), "{used}");
-    assert_eq!(used["granted_cpu_milli"], 100, "{used}");
-    assert!(used["processes"].as_u64() >= Some(1), "{used}");
-    let idle = await_some("the gang is silent on both machines", || {
-        of(gang).filter(|item| {
-            // The machines take their samples at different times.
-            let on_both = item["nodes"] == serde_json::json!(["n1", "n2"]);
-            on_both && item["silent_ms"].as_u64().is_some_and(|ms| ms > 1_000)
+    assert_eq!(
+        (&busy_usage["name"], &busy_usage["silent_ms"]),
+        (&"busy".into(), &0.into()),
+        "{busy_usage}"
+    );
+    assert_eq!(busy_usage["granted_cpu_milli"], 100, "{busy_usage}");
+    assert!(busy_usage["processes"].as_u64() >= Some(1), "{busy_usage}");
+    let gang_usage = await_some("the gang is idle on both nodes", || {
+        usage_of(gang_job).filter(|item| {
+            // The nodes take their samples at different times.
+            let has_both_nodes = item["nodes"] == serde_json::json!(["n1", "n2"]);
+            has_both_nodes && item["silent_ms"].as_u64().is_some_and(|silent_ms| silent_ms > 1_000)
         })
     });
-    assert!(idle["cpu_milli"].as_u64().is_some_and(|milli| milli < 10), "{idle}");
-    let rows = cluster.yard(&["top", &gang.to_string(), "--nodes", "-o", "csv"]).ok().out;
-    assert_eq!(rows.lines().count(), 3, "{rows}");
-    cluster.yard(&["top", "999"]).exits(66);
-    // One whose machine does not answer is no reason to say nothing.
+    assert!(
+        gang_usage["cpu_milli"].as_u64().is_some_and(|cpu_milli| cpu_milli < 10),
+        "{gang_usage}"
+    );
+    let csv = cluster.yard(&["top", &gang_job.to_string(), "--nodes", "-o", "csv"]).ok().out;
+    // A header, and one row per node.
+    assert_eq!(csv.lines().count(), 3, "{csv}");
+    cluster.yard(&["top", "999"]).exits(exit_code::NOT_FOUND);
+    // If one node does not respond, `yard top` still shows the jobs of the other node.
     cluster.part("n2").freeze();
-    let ran = cluster.yard(&["top"]).run();
+    let result = cluster.yard(&["top"]).run();
     cluster.part("n2").thaw();
-    assert_eq!(ran.code, 0, "{ran}");
-    ran.says(&["note: no response from n2"]);
-    assert!(ran.out.contains("busy"), "{ran}");
-    for job in [busy, gang] {
+    assert_eq!(result.code, 0, "{result}");
+    result.says(&["note: no response from n2"]);
+    assert!(result.out.contains("busy"), "{result}");
+    for job in [busy_job, gang_job] {
         cluster.yard(&["cancel", &job.to_string()]).ok();
-        assert_eq!(cluster.wait(job), 125);
+        assert_eq!(cluster.wait(job), exit_code::NO_STATUS);
     }
-    assert_eq!(of(busy), None);
+    assert_eq!(usage_of(busy_job), None);
 }

@@ -1,6 +1,8 @@
-//! Two versions of the program in one cluster: upgraded one by one as `docs/operating/upgrade.md`
-//! says, back again, and across the point of no return.
+//! Rolling upgrades, with two versions of `yard` in one cluster. The tests follow
+//! `docs/operating/upgrade.md`: they upgrade one daemon at a time, roll back, and raise the feature
+//! level, which cannot be undone.
 
+use crate::exit_code;
 use crate::members::{Trio, member, part};
 use crate::world::gate::Gate;
 use crate::world::yard::program;
@@ -11,95 +13,107 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use yard_core::command::FEATURE_LEVEL_MAX;
 
-/// The feature level that clusters of this version begin with, and the one after it.
+/// The feature level at which this version creates clusters.
 const LEVEL: u32 = FEATURE_LEVEL_MAX.0;
+/// The feature level that the next version adds.
 const NEXT: u32 = LEVEL + 1;
-/// What nodes are called, to look at their agents.
+/// The names of the nodes in a two-node cluster.
 const NODES: [&str; 2] = ["n1", "n2"];
+/// The exit code of a coordinator whose version is too old for the cluster's feature level.
+const TOO_OLD_EXIT_CODE: i32 = 78;
 
-/// The commands of a chapter of the page, in order.
-fn commands(chapter: &str) -> Vec<String> {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/upgrade.md");
-    let text = fs::read_to_string(page).expect("the page can be read");
-    let mut found = Vec::new();
-    let mut here = false;
-    let mut open = false;
+/// The commands in one section of the upgrade guide, in order.
+fn commands(section: &str) -> Vec<String> {
+    let guide_path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/upgrade.md");
+    let text = fs::read_to_string(guide_path).expect("the page can be read");
+    let mut section_commands = Vec::new();
+    let mut is_in_section = false;
+    let mut is_in_code_block = false;
     for line in text.lines() {
         if let Some(title) = line.strip_prefix("## ") {
-            here = title == chapter;
+            is_in_section = title == section;
         } else if line.starts_with("```") {
-            open = !open;
-        } else if here && open {
+            is_in_code_block = !is_in_code_block;
+        } else if is_in_section && is_in_code_block {
             let command = line.split('#').next().unwrap_or_default().trim();
-            found.push(command.to_string());
+            section_commands.push(command.to_string());
         }
     }
-    assert!(!found.is_empty(), "{chapter:?} has no commands");
-    found
+    assert!(!section_commands.is_empty(), "{section:?} has no commands");
+    section_commands
 }
 
-/// Does what a chapter of the page says. `restart` is what restarting means on this machine,
-/// `program` what is installed.
-fn follow(cluster: &Cluster, chapter: &str, program: &Path, restart: &dyn Fn()) {
-    for command in commands(chapter) {
+/// Runs the commands in one section of the upgrade guide. The guide's `install` installs `program`,
+/// and `restart_daemon` replaces its `systemctl restart`.
+fn follow(cluster: &Cluster, section: &str, program: &Path, restart_daemon: &dyn Fn()) {
+    for command in commands(section) {
         match command.as_str() {
             "install -m 755 yard /usr/local/bin/yard" => cluster.home.install(program),
-            "systemctl restart yard-coordinator" | "systemctl restart yard-agent" => restart(),
+            "systemctl restart yard-coordinator" | "systemctl restart yard-agent" => {
+                restart_daemon()
+            }
             command => {
-                let words: Vec<&str> = command.split(' ').collect();
-                assert_eq!(words[0], "yard", "the page has a command of another kind: {command}");
-                cluster.yard(&words[1..]).ok();
+                let args: Vec<&str> = command.split(' ').collect();
+                assert_eq!(args[0], "yard", "the page has a command of another kind: {command}");
+                cluster.yard(&args[1..]).ok();
             }
         }
     }
 }
 
-/// Stops a part in order, and starts it with the program that is installed.
-fn restart(cluster: &Cluster, part: &str) {
-    let process = cluster.part(part);
+/// Stops a daemon gracefully, and starts it again with the installed program.
+fn restart(cluster: &Cluster, daemon: &str) {
+    let process = cluster.part(daemon);
     process.terminate();
     process.await_end();
     cluster.start_again();
 }
 
 fn version(program: &Path, cluster: &Cluster) -> String {
-    let told = cluster.home.yard_of(program, &["-V"]).ok().out;
-    told.trim().strip_prefix("yard ").expect("it says what it is").to_string()
+    let version_line = cluster.home.yard_of(program, &["-V"]).ok().out;
+    version_line
+        .trim()
+        .strip_prefix("yard ")
+        .expect("the line starts with the program's name")
+        .to_string()
 }
 
-/// Installs a program and restarts one coordinator, as the page says; waits as it says.
+/// Installs `program`, restarts one coordinator, and waits until it has caught up, as the guide
+/// describes.
 fn upgrade_member(cluster: &Cluster, id: u64, program: &Path) {
     follow(cluster, "The coordinators", program, &|| restart(cluster, &part(id)));
     let version = version(program, cluster);
     await_true(&format!("member {id} is up to date at {version}"), || {
-        member(cluster, id).is_some_and(|it| it["lag_entries"] == 0 && it["version"] == version)
+        member(cluster, id)
+            .is_some_and(|status| status["lag_entries"] == 0 && status["version"] == version)
     });
 }
 
-/// The same with an agent.
+/// Installs `program`, restarts one agent, and waits until its node is `Up` with that version.
 fn upgrade_agent(cluster: &Cluster, node: &str, program: &Path) {
     follow(cluster, "The agents", program, &|| restart(cluster, node));
     let version = version(program, cluster);
     await_true(&format!("{node} is up at {version}"), || {
-        let it = cluster.json(&["node", "show", node]);
-        it["state"] == "Up" && it["agent_version"] == version
+        let details = cluster.json(&["node", "show", node]);
+        details["state"] == "Up" && details["agent_version"] == version
     });
 }
 
-/// No member ever held something else than another one.
+/// Checks that the coordinators' states never diverged, and that no coordinator panicked.
 fn assert_agreed(cluster: &Cluster) {
     let status = cluster.json(&["cluster", "status"]);
     assert_eq!(status["alarms"].as_array().map(Vec::len), Some(0), "{status}");
     for id in 1..=3 {
         let log = fs::read_to_string(cluster.dev(&format!("{}.log", part(id))));
         let log = log.expect("every member has a log");
-        for word in ["coordinators differ", "cannot be compared", "panicked"] {
-            assert!(!log.contains(word), "member {id}: {log}");
+        for failure_text in ["coordinators differ", "cannot be compared", "panicked"] {
+            assert!(!log.contains(failure_text), "member {id}: {log}");
         }
     }
 }
 
-/// Lets a client end, also when the test fails: it is waited for.
+/// Sets a stop flag when dropped. So the client thread stops even if the test panics; otherwise its
+/// thread scope would wait forever.
 struct Ending<'a>(&'a AtomicBool);
 
 impl Drop for Ending<'_> {
@@ -108,55 +122,60 @@ impl Drop for Ending<'_> {
     }
 }
 
-/// While members of both versions are there.
+/// Checks the cluster while coordinator 1 runs the old version and the others run the next one.
 fn between(trio: &Trio) {
     let cluster = &trio.cluster;
-    let refused = cluster.yard(&["cluster", "raise-level", "--yes"]).exits(1);
+    let refusal = cluster.yard(&["cluster", "raise-level", "--yes"]).exits(exit_code::REJECTED);
     let version = version(&program(), cluster);
-    let named = format!("coordinator 1 (version {version}) supports levels up to {LEVEL}");
-    refused.says(&["[Y3007]", &named]);
+    let blocker_message =
+        format!("coordinator 1 (version {version}) supports levels up to {LEVEL}");
+    refusal.says(&["[Y3007]", &blocker_message]);
     let status = cluster.yard(&["cluster", "status"]).ok().out;
     assert!(status.contains(&format!("until these coordinators support {NEXT}")), "{status}");
-    // Clients of both versions, whoever leads.
+    // Clients of both versions work, whichever version the leader runs.
     for program in [program(), cluster.home.next_version()] {
-        let words = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "echo", "both"];
-        let ran = cluster.home.yard_of(&program, &words).ok();
-        assert_eq!(ran.out, "both\n");
+        let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "echo", "both"];
+        let result = cluster.home.yard_of(&program, &args).ok();
+        assert_eq!(result.out, "both\n");
         cluster.home.yard_of(&program, &["cluster", "status"]).ok();
     }
 }
 
-/// After the raise: who is too old is told so, and the others go on.
+/// After the level was raised, the old version can neither run as a coordinator nor join. Its error
+/// names the fix, and the other coordinators keep serving.
 fn too_old(trio: &Trio) {
     let cluster = &trio.cluster;
-    let third = cluster.part(&part(3));
-    third.terminate();
-    third.await_end();
-    let settings = cluster.dev("coordinator-3.toml").display().to_string();
-    let run = ["coordinator", "run", "--config", &settings];
+    let third_process = cluster.part(&part(3));
+    third_process.terminate();
+    third_process.await_end();
+    let config_file = cluster.dev("coordinator-3.toml").display().to_string();
+    let run_args = ["coordinator", "run", "--config", &config_file];
     let version = version(&cluster.home.next_version(), cluster);
-    let install = format!("install version {version} or a later one");
+    let install_hint = format!("install version {version} or a later one");
     for _ in 0..2 {
-        let ended = cluster.home.yard_of(&program(), &run).exits(78);
-        let level = format!("the cluster is at feature level {NEXT}");
-        ended.says(&["[Y3007]", &level, &install, "nothing is lost"]);
+        let result = cluster.home.yard_of(&program(), &run_args).exits(TOO_OLD_EXIT_CODE);
+        let level_message = format!("the cluster is at feature level {NEXT}");
+        result.says(&["[Y3007]", &level_message, &install_hint, "nothing is lost"]);
     }
     let job = cluster.submit(&["--", "true"]);
     cluster.start_again();
     await_true("member 3 is back", || {
-        member(cluster, 3).is_some_and(|it| it["lag_entries"] == 0 && it["reachable"] == true)
+        member(cluster, 3)
+            .is_some_and(|status| status["lag_entries"] == 0 && status["reachable"] == true)
     });
     assert_eq!(cluster.wait(job), 0);
 
     let port = Port::reserve();
-    let folder = cluster.home.path("fourth").display().to_string();
+    let data_dir = cluster.home.path("fourth").display().to_string();
     let address = port.address();
-    let first = cluster.port.address();
+    let first_address = cluster.port.address();
     let token = cluster.yard(&["cluster", "token"]).ok().out;
-    let join = ["coordinator", "join", &first, "-", "--address", &address, "--folder", &folder];
-    let refused = cluster.home.yard_of(&program(), &join).input(&token).exits(1);
-    refused.says(&["(Y3007)", &install, "the token is still valid"]);
-    cluster.yard(&join).input(&token).ok().says(&["this machine is coordinator 4"]);
+    let join_args =
+        ["coordinator", "join", &first_address, "-", "--address", &address, "--folder", &data_dir];
+    let refusal =
+        cluster.home.yard_of(&program(), &join_args).input(&token).exits(exit_code::REJECTED);
+    refusal.says(&["(Y3007)", &install_hint, "the token is still valid"]);
+    cluster.yard(&join_args).input(&token).ok().says(&["this machine is coordinator 4"]);
 }
 
 #[test]
@@ -166,18 +185,18 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     let gate = Gate::new(cluster, "long");
     let job = gate.submit(cluster, &[]);
     let rank = gate.only_process(0);
-    let over = AtomicBool::new(false);
-    let acked = std::thread::scope(|scope| {
-        let ending = Ending(&over);
+    let should_stop = AtomicBool::new(false);
+    let acked_jobs = std::thread::scope(|scope| {
+        let stop_guard = Ending(&should_stop);
         let client = scope.spawn(|| {
-            let mut acked = Vec::new();
-            while !over.load(Ordering::Relaxed) {
-                // Ends with another code than 0 if nobody answered in all of its patience.
-                acked.push(cluster.submit(&["--", "true"]));
+            let mut acked_jobs = Vec::new();
+            while !should_stop.load(Ordering::Relaxed) {
+                // This panics if no coordinator responds before the client's retry deadline.
+                acked_jobs.push(cluster.submit(&["--", "true"]));
                 // A steady load, which leaves the CPU to the cluster.
                 std::thread::sleep(std::time::Duration::from_millis(100));
             }
-            acked
+            acked_jobs
         });
         for id in [2, 3, 1] {
             if id == 1 {
@@ -185,15 +204,16 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
             }
             upgrade_member(cluster, id, &cluster.home.next_version());
         }
-        // The level holds new things back, and the way back open.
-        let early = cluster.yard(&["config", "set", "next", "1"]).exits(1);
-        let needs = format!("needs feature level {NEXT}, but the cluster is at level {LEVEL}");
-        early.says(&["[Y2013]", &needs]);
+        // Until the level is raised, new commands are refused, and a rollback is still possible.
+        let refusal = cluster.yard(&["config", "set", "next", "1"]).exits(exit_code::REJECTED);
+        let level_message =
+            format!("needs feature level {NEXT}, but the cluster is at level {LEVEL}");
+        refusal.says(&["[Y2013]", &level_message]);
         let leader = trio.leader();
         upgrade_member(cluster, leader, &program());
         upgrade_member(cluster, leader, &cluster.home.next_version());
         assert_agreed(cluster);
-        drop(ending);
+        drop(stop_guard);
         client.join().expect("every command is answered")
     });
     let status = cluster.yard(&["cluster", "status"]).ok().out;
@@ -209,23 +229,25 @@ fn coordinators_are_upgraded_one_by_one_and_back_until_the_level_is_raised() {
     assert!(settings.contains("set by the new command"), "{settings}");
     assert_agreed(cluster);
 
-    let distinct: BTreeSet<u64> = acked.iter().copied().collect();
-    assert_eq!(distinct.len(), acked.len(), "two jobs with one number: {acked:?}");
-    let ids: Vec<String> = acked.iter().map(u64::to_string).collect();
-    let wait: Vec<&str> = ["wait"].into_iter().chain(ids.iter().map(String::as_str)).collect();
-    cluster.yard(&wait).ok();
-    assert_eq!(gate.only_process(0), rank, "another process");
-    gate.open(5);
-    assert_eq!(cluster.wait(job), 5);
+    let distinct_jobs: BTreeSet<u64> = acked_jobs.iter().copied().collect();
+    assert_eq!(distinct_jobs.len(), acked_jobs.len(), "two jobs have the same id: {acked_jobs:?}");
+    let job_args: Vec<String> = acked_jobs.iter().map(u64::to_string).collect();
+    let wait_args: Vec<&str> =
+        ["wait"].into_iter().chain(job_args.iter().map(String::as_str)).collect();
+    cluster.yard(&wait_args).ok();
+    assert_eq!(gate.only_process(0), rank, "the rank was restarted");
+    let rank_exit_code = 5;
+    gate.open(rank_exit_code);
+    assert_eq!(cluster.wait(job), i32::from(rank_exit_code));
     assert_eq!(cluster.job(job)["attempt"], 1);
 }
 
 fn the_old_agent_is_named(cluster: &Cluster) {
-    let next = version(&cluster.home.next_version(), cluster);
-    let finding = format!("is older than {next}, on 1 node: n1");
-    cluster.yard(&["cluster", "raise-level", &NEXT.to_string(), "--yes"]).ok().says(&[&finding]);
+    let next_version = version(&cluster.home.next_version(), cluster);
+    let warning = format!("is older than {next_version}, on 1 node: n1");
+    cluster.yard(&["cluster", "raise-level", &NEXT.to_string(), "--yes"]).ok().says(&[&warning]);
     let doctor = cluster.yard(&["doctor"]).run();
-    assert!(doctor.out.contains(&finding), "{doctor}");
+    assert!(doctor.out.contains(&warning), "{doctor}");
 }
 
 fn the_raise_is_audited_once(cluster: &Cluster) {
@@ -234,53 +256,61 @@ fn the_raise_is_audited_once(cluster: &Cluster) {
     assert_eq!(records.iter().map(|record| &record["action"]).collect::<Vec<_>>(), ["raise-level"]);
 }
 
-/// A gang over both nodes, by agents of whatever versions there are.
+/// Runs a gang on both nodes, whichever versions their agents have.
 fn gang_works(cluster: &Cluster) {
-    let words = ["run", "--nodes", "2", "--cpus", "0.1", "--memory", "32MiB", "--", "true"];
-    cluster.yard(&words).ok();
+    let args = ["run", "--nodes", "2", "--cpus", "0.1", "--memory", "32MiB", "--", "true"];
+    cluster.yard(&args).ok();
 }
 
 #[test]
 fn agents_of_both_versions_work_with_coordinators_of_both_and_ranks_notice_nothing() {
     let cluster = Cluster::start_to_upgrade(2);
     gang_works(&cluster);
-    // An agent of the next version, with a coordinator and another agent of this one.
+    // One agent runs the next version. The coordinator and the other agent run the current one.
     upgrade_agent(&cluster, "n1", &cluster.home.next_version());
     gang_works(&cluster);
-    // Agents of both, with a coordinator of the next one.
+    // Now the coordinator runs the next version, with one agent of each version.
     follow(&cluster, "The coordinators", &cluster.home.next_version(), &|| {
         restart(&cluster, &part(1))
     });
     await_true("the coordinator is of the next version", || {
-        member(&cluster, 1)
-            .is_some_and(|it| it["version"] == version(&cluster.home.next_version(), &cluster))
+        member(&cluster, 1).is_some_and(|status| {
+            status["version"] == version(&cluster.home.next_version(), &cluster)
+        })
     });
     gang_works(&cluster);
-    let both = Gate::new(&cluster, "both");
-    let gang = both.submit(&cluster, &["--nodes", "2"]);
-    let ones = NODES.map(|node| {
+    let gang_gate = Gate::new(&cluster, "both");
+    let gang_job = gang_gate.submit(&cluster, &["--nodes", "2"]);
+    let single_node_jobs = NODES.map(|node| {
         let gate = Gate::new(&cluster, node);
-        let only = format!("place.only_nodes=[{node}]");
-        (gate.submit(&cluster, &["--set", &only]), gate)
+        let placement = format!("place.only_nodes=[{node}]");
+        (gate.submit(&cluster, &["--set", &placement]), gate)
     });
-    let ranks = || {
-        let of_ones = ones.iter().map(|(_, gate)| gate.only_process(0));
-        [0, 1].map(|rank| both.only_process(rank)).into_iter().chain(of_ones).collect::<Vec<_>>()
+    let find_ranks = || {
+        let single_node_ranks = single_node_jobs.iter().map(|(_, gate)| gate.only_process(0));
+        let gang_ranks = [0, 1].map(|rank| gang_gate.only_process(rank));
+        gang_ranks.into_iter().chain(single_node_ranks).collect::<Vec<_>>()
     };
-    let before = ranks();
-    let shims: Vec<_> = before.iter().map(|rank| rank.shim()).collect();
-    // Each agent takes over shims of the other version: forth on one machine, back on the other.
+    let original_ranks = find_ranks();
+    let original_shims: Vec<_> = original_ranks.iter().map(|rank| rank.shim()).collect();
+    // Each agent adopts shims of the other version: n2 is upgraded, and n1 is rolled back.
     upgrade_agent(&cluster, "n2", &cluster.home.next_version());
     upgrade_agent(&cluster, "n1", &program());
-    assert_eq!(ranks(), before, "other processes");
-    assert_eq!(before.iter().map(|rank| rank.shim()).collect::<Vec<_>>(), shims, "other shims");
-    for (code, (job, gate)) in (31..).zip(&ones) {
-        gate.open(code);
-        assert_eq!(cluster.wait(*job), i32::from(code), "exact");
+    assert_eq!(find_ranks(), original_ranks, "ranks were restarted");
+    assert_eq!(
+        original_ranks.iter().map(|rank| rank.shim()).collect::<Vec<_>>(),
+        original_shims,
+        "shims were restarted"
+    );
+    // Each job exits with a different code, to show that the adopted shims report the right one.
+    for (rank_exit_code, (job, gate)) in (31..).zip(&single_node_jobs) {
+        gate.open(rank_exit_code);
+        assert_eq!(cluster.wait(*job), i32::from(rank_exit_code), "job {job}");
     }
-    both.open(33);
-    assert_eq!(cluster.wait(gang), 33);
-    for job in ones.iter().map(|(job, _)| *job).chain([gang]) {
+    let gang_exit_code = 33;
+    gang_gate.open(gang_exit_code);
+    assert_eq!(cluster.wait(gang_job), i32::from(gang_exit_code));
+    for job in single_node_jobs.iter().map(|(job, _)| *job).chain([gang_job]) {
         assert_eq!(cluster.job(job)["attempt"], 1);
     }
 }

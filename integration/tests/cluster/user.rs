@@ -1,26 +1,27 @@
-//! People: how they get in, what they may do, and how they are shut out.
+//! Users: login, roles, quotas, and revoking access.
 
+use crate::exit_code::{DENIED, NO_STATUS, NOT_FOUND, REJECTED, UNREACHABLE, USAGE};
 use crate::world::gate::Gate;
 use crate::world::yard::Yard;
 use crate::world::{Cluster, SMALL, private_folder};
 use std::path::PathBuf;
 
-/// A user with a configuration of their own.
+/// A user of the command line, with a separate configuration directory.
 pub(crate) struct User<'a> {
     cluster: &'a Cluster,
     config: PathBuf,
 }
 
 impl User<'_> {
-    /// Somebody who is not logged in yet.
+    /// Creates a user who is not logged in yet. `name` only names the configuration directory.
     pub(crate) fn new<'a>(cluster: &'a Cluster, name: &str) -> User<'a> {
-        let config = cluster.home.path(&format!("config-{name}"));
-        private_folder(&config);
-        User { cluster, config }
+        let config_dir = cluster.home.path(&format!("config-{name}"));
+        private_folder(&config_dir);
+        User { cluster, config: config_dir }
     }
 
-    pub(crate) fn yard(&self, words: &[&str]) -> Yard {
-        self.cluster.home.yard_with(&self.config, words)
+    pub(crate) fn yard(&self, args: &[&str]) -> Yard {
+        self.cluster.home.yard_with(&self.config, args)
     }
 
     pub(crate) fn login(&self, token: &str) -> Yard {
@@ -28,15 +29,16 @@ impl User<'_> {
     }
 
     fn submit(&self, script: &str) -> String {
-        let words = [&["submit"][..], &SMALL, &["--", "bash", "-c", script]].concat();
-        self.yard(&words).ok().out.trim().to_string()
+        let args = [&["submit"][..], &SMALL, &["--", "bash", "-c", script]].concat();
+        self.yard(&args).ok().out.trim().to_string()
     }
 }
 
+/// Creates a login token for a user.
 pub(crate) fn invite(cluster: &Cluster, name: &str) -> String {
-    let ran = cluster.yard(&["user", "invite", name]).ok();
-    assert!(ran.out.starts_with("yard-login-"), "{ran}");
-    ran.out
+    let result = cluster.yard(&["user", "invite", name]).ok();
+    assert!(result.out.starts_with("yard-login-"), "{result}");
+    result.out
 }
 
 #[test]
@@ -44,51 +46,34 @@ fn a_user_gets_in_works_and_is_shut_out() {
     let cluster = Cluster::start(1);
     cluster.yard(&["user", "add", "ann"]).ok();
     let ann = User::new(&cluster, "ann");
-    ann.yard(&["ls"]).exits(69);
+    ann.yard(&["ls"]).exits(UNREACHABLE);
     let token = invite(&cluster, "ann");
     ann.login(&token).ok().says(&["logged in as ann"]);
-    let shown = ann.yard(&["user", "show", "-o", "json"]).ok().json();
-    assert_eq!(shown["name"], "ann", "{shown}");
+    let user_details = ann.yard(&["user", "show", "-o", "json"]).ok().json();
+    assert_eq!(user_details["name"], "ann", "{user_details}");
 
-    // A token is good once, and the answer tells a thief nothing.
-    let thief = User::new(&cluster, "thief");
-    let used = thief.login(&token).exits(77);
-    let [id, secret, cas] = token.trim().split('.').collect::<Vec<_>>()[..] else {
-        panic!("{token} is no token");
-    };
-    let guess: String = secret.chars().rev().collect();
-    let wrong = thief.login(&format!("{id}.{guess}.{cas}")).exits(77);
-    assert_eq!(used.err, wrong.err, "whatever is wrong, the answer is the same");
-    // Of another cluster: the secret is not sent.
-    let other: String = cas.chars().rev().collect();
-    thief
-        .login(&format!("{id}.{secret}.{other}"))
-        .exits(77)
-        .says(&["this is another cluster", "check the address"]);
-    thief.login("rubbish").exits(64);
-    assert!(!used.err.contains("ann"), "{used}");
-    thief.yard(&["ls"]).exits(69);
+    check_bad_tokens_are_refused(&cluster, &token);
 
-    // Own jobs.
+    // A user can show, cancel and run their own jobs.
     let gate = Gate::new(&cluster, "ann");
-    let own = ann.submit(&gate.script());
-    assert_eq!(ann.yard(&["show", &own, "-o", "json"]).ok().json()["owner"], "ann");
+    let own_job = ann.submit(&gate.script());
+    assert_eq!(ann.yard(&["show", &own_job, "-o", "json"]).ok().json()["owner"], "ann");
     let rank = gate.only_process(0);
-    ann.yard(&["cancel", &own]).ok();
+    ann.yard(&["cancel", &own_job]).ok();
     rank.await_end();
-    ann.yard(&["wait", &own]).exits(125);
-    let words = [&["run"][..], &SMALL, &["--", "echo", "hello"]].concat();
-    assert_eq!(ann.yard(&words).ok().out, "hello\n");
+    ann.yard(&["wait", &own_job]).exits(NO_STATUS);
+    let args = [&["run"][..], &SMALL, &["--", "echo", "hello"]].concat();
+    assert_eq!(ann.yard(&args).ok().out, "hello\n");
 
-    // Jobs of others: seen, and left alone.
+    // A user can see the jobs of others, but can neither change them nor administer the cluster.
     let gate = Gate::new(&cluster, "foreign");
-    let foreign = gate.submit(&cluster, &[]).to_string();
+    let foreign_job = gate.submit(&cluster, &[]).to_string();
     let rank = gate.only_process(0);
-    ann.yard(&["show", &foreign]).ok();
-    for words in [
-        &["cancel", &foreign][..],
-        &["hold", &foreign],
-        &["set", &foreign, "--priority", "1"],
+    ann.yard(&["show", &foreign_job]).ok();
+    for args in [
+        &["cancel", &foreign_job][..],
+        &["hold", &foreign_job],
+        &["set", &foreign_job, "--priority", "1"],
         &["node", "drain", "n1"],
         &["node", "invite"],
         &["user", "add", "eve"],
@@ -97,26 +82,47 @@ fn a_user_gets_in_works_and_is_shut_out() {
         &["queue", "create", "mine"],
         &["config", "unset", "a"],
     ] {
-        let ran = ann.yard(words).run();
-        assert_eq!(ran.code, 77, "{ran}");
+        let result = ann.yard(args).run();
+        assert_eq!(result.code, DENIED, "{result}");
     }
-    ann.yard(&["cancel", "999"]).exits(66);
-    assert!(rank.lives(), "the job of somebody else was touched");
+    ann.yard(&["cancel", "999"]).exits(NOT_FOUND);
+    assert!(rank.lives(), "another user's job was stopped");
 
-    // From the next request on.
-    let unused = invite(&cluster, "ann");
+    // Disabling a user takes effect with their next request.
+    let unused_token = invite(&cluster, "ann");
     cluster.yard(&["user", "disable", "ann"]).ok();
-    for words in [&["ls"][..], &["show", &own], &["submit", "--", "true"], &["user", "show"]] {
-        let ran = ann.yard(words).run();
-        assert_eq!(ran.code, 77, "{ran}");
+    for args in [&["ls"][..], &["show", &own_job], &["submit", "--", "true"], &["user", "show"]] {
+        let result = ann.yard(args).run();
+        assert_eq!(result.code, DENIED, "{result}");
     }
-    User::new(&cluster, "late").login(&unused).exits(77);
-    // What she had may be in other hands.
+    User::new(&cluster, "late").login(&unused_token).exits(DENIED);
+    // Enabling the user does not restore the old certificate, which may have been stolen.
     cluster.yard(&["user", "enable", "ann"]).ok().says(&["yard user invite ann"]);
-    ann.yard(&["ls"]).exits(77);
+    ann.yard(&["ls"]).exits(DENIED);
     ann.login(&invite(&cluster, "ann")).ok();
-    ann.yard(&["show", &own]).ok();
+    ann.yard(&["show", &own_job]).ok();
     gate.open(0);
+}
+
+/// A login token works only once, and the error reveals nothing to a thief.
+fn check_bad_tokens_are_refused(cluster: &Cluster, used_token: &str) {
+    let thief = User::new(cluster, "thief");
+    let reuse_result = thief.login(used_token).exits(DENIED);
+    let [id, secret, ca_fingerprint] = used_token.trim().split('.').collect::<Vec<_>>()[..] else {
+        panic!("{used_token} is no token");
+    };
+    let wrong_secret: String = secret.chars().rev().collect();
+    let guess_result = thief.login(&format!("{id}.{wrong_secret}.{ca_fingerprint}")).exits(DENIED);
+    assert_eq!(reuse_result.err, guess_result.err, "both failures must look the same");
+    // With the fingerprint of another cluster, the client does not send the secret.
+    let wrong_fingerprint: String = ca_fingerprint.chars().rev().collect();
+    thief
+        .login(&format!("{id}.{secret}.{wrong_fingerprint}"))
+        .exits(DENIED)
+        .says(&["this is another cluster", "check the address"]);
+    thief.login("rubbish").exits(USAGE);
+    assert!(!reuse_result.err.contains("ann"), "{reuse_result}");
+    thief.yard(&["ls"]).exits(UNREACHABLE);
 }
 
 #[test]
@@ -124,31 +130,31 @@ fn a_lost_laptop_is_shut_out_and_its_user_goes_on() {
     let cluster = Cluster::start(1);
     cluster.yard(&["user", "add", "ann"]).ok();
     let laptop = User::new(&cluster, "laptop");
-    let desk = User::new(&cluster, "desk");
-    for place in [&laptop, &desk] {
-        place.login(&invite(&cluster, "ann")).ok();
+    let desktop = User::new(&cluster, "desk");
+    for device in [&laptop, &desktop] {
+        device.login(&invite(&cluster, "ann")).ok();
     }
     let gate = Gate::new(&cluster, "ann");
     let job = laptop.submit(&gate.script());
     let rank = gate.only_process(0);
-    let unused = invite(&cluster, "ann");
-    laptop.yard(&["user", "revoke", "ann"]).exits(77);
+    let unused_token = invite(&cluster, "ann");
+    laptop.yard(&["user", "revoke", "ann"]).exits(DENIED);
     cluster.yard(&["user", "revoke", "ann"]).ok().says(&["yard user invite ann"]);
-    for place in [&laptop, &desk] {
-        place.yard(&["ls"]).exits(77).says(&["Y2015", "log in again", "yard user invite"]);
+    for device in [&laptop, &desktop] {
+        device.yard(&["ls"]).exits(DENIED).says(&["Y2015", "log in again", "yard user invite"]);
     }
-    laptop.login(&unused).exits(77);
-    desk.login(&invite(&cluster, "ann")).ok();
-    assert!(rank.lives(), "a job is not its user's laptop");
-    desk.yard(&["cancel", &job]).ok();
+    laptop.login(&unused_token).exits(DENIED);
+    desktop.login(&invite(&cluster, "ann")).ok();
+    assert!(rank.lives(), "revoking a login must not stop the user's jobs");
+    desktop.yard(&["cancel", &job]).ok();
     rank.await_end();
-    laptop.yard(&["ls"]).exits(77);
-    // Who is in stays in, and the last one who can let people in as well.
+    laptop.yard(&["ls"]).exits(DENIED);
+    // Enabling an enabled user keeps their login valid. The last admin cannot be revoked.
     cluster.yard(&["user", "enable", "ann"]).ok();
-    desk.yard(&["ls"]).ok();
-    let own = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
-    cluster.yard(&["user", "revoke", &own]).exits(1).says(&["another admin"]);
-    cluster.yard(&["user", "revoke", "eve"]).exits(66);
+    desktop.yard(&["ls"]).ok();
+    let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
+    cluster.yard(&["user", "revoke", &admin_name]).exits(REJECTED).says(&["another admin"]);
+    cluster.yard(&["user", "revoke", "eve"]).exits(NOT_FOUND);
 }
 
 #[test]
@@ -157,31 +163,35 @@ fn what_people_may_have_is_said_and_can_be_raised() {
     cluster.yard(&["user", "add", "ann"]).ok();
     let ann = User::new(&cluster, "ann");
     ann.login(&invite(&cluster, "ann")).ok();
-    let hold = [&["submit", "--hold"][..], &SMALL, &["--", "true"]].concat();
-    for (set, raise) in [
+    let submit_args = [&["submit", "--hold"][..], &SMALL, &["--", "true"]].concat();
+    for (set_args, raise_hint) in [
         (["user", "set", "ann"], "yard user set ann --jobs-max"),
         (["queue", "set", "default"], "yard queue set default --jobs-max"),
         (["workspace", "set", "default"], "yard workspace set default --jobs-max"),
     ] {
-        cluster.yard(&[&set[..], &["--jobs-max", "0"]].concat()).ok();
-        ann.yard(&hold).exits(1).says(&["Y2005", "limit of 0", raise]);
-        ann.yard(&[&set[..], &["--jobs-max", "9"]].concat()).exits(77);
-        let shown = cluster.yard(&[set[0], "show", set[2]]).ok();
-        assert!(shown.out.contains("quota: unfinished jobs 0"), "{shown}");
-        let listed = cluster.yard(&[set[0], "ls", "-o", "wide"]).ok();
-        assert!(listed.out.contains("jobs=") && listed.out.contains("/0"), "{listed}");
-        cluster.yard(&[&set[..], &["--jobs-max", "none"]].concat()).ok();
-        ann.yard(&hold).ok();
+        let [scope_kind, _, scope_name] = set_args;
+        cluster.yard(&[&set_args[..], &["--jobs-max", "0"]].concat()).ok();
+        ann.yard(&submit_args).exits(REJECTED).says(&["Y2005", "limit of 0", raise_hint]);
+        ann.yard(&[&set_args[..], &["--jobs-max", "9"]].concat()).exits(DENIED);
+        let details = cluster.yard(&[scope_kind, "show", scope_name]).ok();
+        assert!(details.out.contains("quota: unfinished jobs 0"), "{details}");
+        let listing = cluster.yard(&[scope_kind, "ls", "-o", "wide"]).ok();
+        assert!(listing.out.contains("jobs=") && listing.out.contains("/0"), "{listing}");
+        cluster.yard(&[&set_args[..], &["--jobs-max", "none"]].concat()).ok();
+        ann.yard(&submit_args).ok();
     }
-    let each = ["queue", "set", "default", "--each-user", "--job-bytes-max"];
-    cluster.yard(&[&each[..], &["4KiB"]].concat()).ok();
-    let raise = "yard queue set default --each-user --job-bytes-max";
-    ann.yard(&hold).exits(1).says(&["you have a quota of 4KiB", raise]);
+    let each_user_args = ["queue", "set", "default", "--each-user", "--job-bytes-max"];
+    cluster.yard(&[&each_user_args[..], &["4KiB"]].concat()).ok();
+    let raise_hint = "yard queue set default --each-user --job-bytes-max";
+    ann.yard(&submit_args).exits(REJECTED).says(&["you have a quota of 4KiB", raise_hint]);
     let queue = cluster.json(&["queue", "show", "default"]);
     assert_eq!(queue["limit_each_user"]["job_bytes"], 4_096, "{queue}");
-    cluster.yard(&[&each[..], &["much"]].concat()).exits(64).says(&["--job-bytes-max", "none"]);
-    let held = cluster.json(&["user", "show", "ann"]);
-    assert!(held["jobs"] == 3 && held["job_bytes"].as_u64() > Some(3 * 1_024), "{held}");
+    cluster
+        .yard(&[&each_user_args[..], &["much"]].concat())
+        .exits(USAGE)
+        .says(&["--job-bytes-max", "none"]);
+    let usage = cluster.json(&["user", "show", "ann"]);
+    assert!(usage["jobs"] == 3 && usage["job_bytes"].as_u64() > Some(3 * 1_024), "{usage}");
 }
 
 #[test]
@@ -191,43 +201,46 @@ fn an_operator_may_more_and_an_admin_all() {
     let olga = User::new(&cluster, "olga");
     olga.login(&invite(&cluster, "olga")).ok();
     let gate = Gate::new(&cluster, "foreign");
-    let foreign = gate.submit(&cluster, &[]).to_string();
+    let foreign_job = gate.submit(&cluster, &[]).to_string();
     let rank = gate.only_process(0);
-    olga.yard(&["cancel", &foreign]).ok();
+    olga.yard(&["cancel", &foreign_job]).ok();
     rank.await_end();
     olga.yard(&["node", "drain", "n1"]).ok();
     olga.yard(&["node", "undrain", "n1"]).ok();
     olga.yard(&["queue", "create", "night"]).ok();
-    olga.yard(&["user", "add", "eve"]).exits(77);
+    olga.yard(&["user", "add", "eve"]).exits(DENIED);
     cluster.yard(&["user", "set", "olga", "--role", "admin"]).ok();
     olga.yard(&["user", "add", "eve"]).ok();
-    // Somebody must be left who can let people in.
+    // The last admin cannot be disabled.
     cluster.yard(&["user", "disable", "olga"]).ok();
-    let own = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
-    cluster.yard(&["user", "disable", &own]).exits(1);
+    let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
+    cluster.yard(&["user", "disable", &admin_name]).exits(REJECTED);
     cluster.yard(&["ls"]).ok();
 }
 
-/// Whoever may read the keys of a coordinator needs no login, and no leader.
+/// A user who can read a coordinator's keys needs neither a login token nor a leader.
 #[test]
 fn whoever_owns_the_machines_gets_in() {
     let cluster = Cluster::start_with_short_lease(1);
-    let settings = cluster.dev("coordinator.toml").display().to_string();
-    let enter = ["coordinator", "login", "--config", &settings, "--name", "ours"];
+    let config_file = cluster.dev("coordinator.toml").display().to_string();
+    let login_args = ["coordinator", "login", "--config", &config_file, "--name", "ours"];
     let root = User::new(&cluster, "root");
-    root.yard(&enter).ok().says(&["logged in as the administrator admin at 127.0.0.1:"]);
+    root.yard(&login_args).ok().says(&["logged in as the administrator admin at 127.0.0.1:"]);
     root.yard(&["user", "add", "bo", "--role", "admin"]).ok();
 
     cluster.kill("coordinator");
-    let alone = User::new(&cluster, "alone");
-    alone.yard(&enter).ok().says(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
-    alone.yard(&[&enter[..], &["--user", "bo"]].concat()).exits(69);
+    let leaderless_user = User::new(&cluster, "alone");
+    leaderless_user
+        .yard(&login_args)
+        .ok()
+        .says(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
+    leaderless_user.yard(&[&login_args[..], &["--user", "bo"]].concat()).exits(UNREACHABLE);
     cluster.start_again();
-    alone.yard(&["user", "ls"]).ok();
+    leaderless_user.yard(&["user", "ls"]).ok();
 
     root.yard(&["user", "disable", "admin"]).ok();
-    let heir = User::new(&cluster, "heir");
-    heir.yard(&enter).ok().says(&["logged in as the administrator bo at"]);
-    heir.yard(&[&enter[..], &["--user", "admin"]].concat()).exits(1);
-    heir.yard(&["user", "enable", "admin"]).ok();
+    let successor = User::new(&cluster, "heir");
+    successor.yard(&login_args).ok().says(&["logged in as the administrator bo at"]);
+    successor.yard(&[&login_args[..], &["--user", "admin"]].concat()).exits(REJECTED);
+    successor.yard(&["user", "enable", "admin"]).ok();
 }

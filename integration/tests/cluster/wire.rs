@@ -1,5 +1,7 @@
-//! Rubbish on the wire: refused or closed in bounded time, and the neighbours do not notice.
+//! Invalid network traffic: the coordinator refuses it or closes the connection within a time
+//! limit, and keeps serving other clients.
 
+use crate::exit_code;
 use crate::world::{Cluster, SMALL, private_folder};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -17,7 +19,7 @@ use yard_proto::v1;
 use yard_runtime::identity::{PrincipalKind, Token, TokenKind};
 use yard_runtime::tls::{ClientTls, Expect, channel};
 
-/// Far above every bound of the server for those who say nothing.
+/// Far longer than any of the coordinator's timeouts for idle connections.
 const BOUND: Duration = Duration::from_secs(20);
 
 fn connect(cluster: &Cluster) -> TcpStream {
@@ -27,29 +29,31 @@ fn connect(cluster: &Cluster) -> TcpStream {
     stream
 }
 
-/// Reads until the other side closes, and returns what it said.
-fn until_closed(what: &str, stream: &mut impl Read) -> Vec<u8> {
-    let mut said = Vec::new();
-    match stream.read_to_end(&mut said) {
+/// Reads until the coordinator closes the connection, and returns the received bytes. `case` names
+/// the test case in a failure.
+fn until_closed(case: &str, stream: &mut impl Read) -> Vec<u8> {
+    let mut response = Vec::new();
+    match stream.read_to_end(&mut response) {
         Ok(_) => {}
         Err(error)
             if [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut].contains(&error.kind()) =>
         {
-            panic!("{what}: still open after {BOUND:?}")
+            panic!("{case}: still open after {BOUND:?}")
         }
-        // A reset closes, too, and so does an end of TCP without one of TLS.
+        // A reset also closes the connection, and so does a TCP shutdown without a TLS
+        // `close_notify`.
         Err(_) => {}
     }
-    said
+    response
 }
 
-/// The neighbour: a job from submission to its end.
+/// Runs a job to completion, to show that a well-behaved client is still served.
 fn neighbour(cluster: &Cluster) {
-    let words = [&["run"][..], &SMALL, &["--", "echo", "well"]].concat();
-    assert_eq!(cluster.yard(&words).ok().out, "well\n");
+    let args = [&["run"][..], &SMALL, &["--", "echo", "well"]].concat();
+    assert_eq!(cluster.yard(&args).ok().out, "well\n");
 }
 
-/// Believes every server: this test is the one with bad manners.
+/// Accepts every server certificate: these tests check the server, not the client.
 #[derive(Debug)]
 struct Gullible(Arc<CryptoProvider>);
 
@@ -88,59 +92,61 @@ impl ServerCertVerifier for Gullible {
     }
 }
 
-/// The certificate of the administrator.
+/// The file with the administrator's certificate and key.
 fn identity(cluster: &Cluster) -> PathBuf {
     cluster.home.path("config/yard/contexts/dev/identity.pem")
 }
 
-/// Shakes hands, with the certificate of a file or without one.
+/// Opens a TLS connection, with a client certificate if `identity_file` is given. The handshake
+/// happens at the first read or write.
 fn tls(
     cluster: &Cluster,
-    identity: Option<&Path>,
-    protocol: &[u8],
+    identity_file: Option<&Path>,
+    alpn_protocol: &[u8],
 ) -> StreamOwned<ClientConnection, TcpStream> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone());
     let builder = builder.with_safe_default_protocol_versions().expect("the defaults are safe");
     let verifier = Arc::new(Gullible(provider));
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    let mut config = match identity {
+    let mut config = match identity_file {
         None => builder.with_no_client_auth(),
         Some(file) => {
             let pem = std::fs::read(file).expect("a certificate can be read");
             let chain: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
-            let key = PrivateKeyDer::from_pem_slice(&pem).expect("and a key");
-            builder.with_client_auth_cert(chain, key).expect("they fit")
+            let key = PrivateKeyDer::from_pem_slice(&pem).expect("the file contains a key");
+            builder.with_client_auth_cert(chain, key).expect("the key matches the certificate")
         }
     };
-    config.alpn_protocols = vec![protocol.to_vec()];
-    let name = ServerName::try_from("coordinator").expect("a legal name");
-    let connection = ClientConnection::new(Arc::new(config), name).expect("a legal configuration");
+    config.alpn_protocols = vec![alpn_protocol.to_vec()];
+    let server_name = ServerName::try_from("coordinator").expect("a valid name");
+    let connection =
+        ClientConnection::new(Arc::new(config), server_name).expect("a valid configuration");
     StreamOwned::new(connection, connect(cluster))
 }
 
 #[test]
 fn what_is_no_tls_is_closed() {
     let cluster = Cluster::start(1);
-    let rubbish: Vec<u8> =
-        (0..65_536_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-    let request = "GET /metrics HTTP/1.1\r\nHost: yard\r\n\r\n";
-    let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    for (what, bytes) in [
+    let random_bytes: Vec<u8> =
+        (0..65_536_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let http1_request = "GET /metrics HTTP/1.1\r\nHost: yard\r\n\r\n";
+    let http2_preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    for (case, bytes) in [
         ("plain text", "hello\n".as_bytes()),
-        ("HTTP/1.1", request.as_bytes()),
-        ("HTTP/2", preface.as_bytes()),
-        ("rubbish", &rubbish),
-        // A record of TLS whose end never comes is closed like silence.
+        ("HTTP/1.1", http1_request.as_bytes()),
+        ("HTTP/2", http2_preface.as_bytes()),
+        ("rubbish", &random_bytes),
+        // A TLS record that is never completed times out like an idle connection.
         ("a long record", b"\x16\x03\x01\xff\xff"),
     ] {
         let mut stream = connect(&cluster);
-        // The server may hang up before it has read all of it.
+        // The server may close the connection before it has read all bytes.
         let _ = stream.write_all(bytes);
         neighbour(&cluster);
-        let said = until_closed(what, &mut stream);
-        // At most an alert of TLS.
-        assert!(said.len() <= 32, "{what}: {}", String::from_utf8_lossy(&said));
+        let response = until_closed(case, &mut stream);
+        // The response is at most a TLS alert.
+        assert!(response.len() <= 32, "{case}: {}", String::from_utf8_lossy(&response));
     }
     neighbour(&cluster);
 }
@@ -148,13 +154,13 @@ fn what_is_no_tls_is_closed() {
 #[test]
 fn silence_costs_a_slot_for_seconds_and_the_neighbours_nothing() {
     let cluster = Cluster::start(1);
-    let mut silent: Vec<TcpStream> = (0..100).map(|_| connect(&cluster)).collect();
-    // Half of them begin a handshake, and leave it at that.
-    for stream in silent.iter_mut().step_by(2) {
+    let mut idle_streams: Vec<TcpStream> = (0..100).map(|_| connect(&cluster)).collect();
+    // Half of the connections start a TLS handshake, and never finish it.
+    for stream in idle_streams.iter_mut().step_by(2) {
         stream.write_all(b"\x16\x03\x01\x02\x00\x01").expect("the socket takes a few bytes");
     }
     neighbour(&cluster);
-    for stream in &mut silent {
+    for stream in &mut idle_streams {
         until_closed("silence", stream);
     }
     neighbour(&cluster);
@@ -163,30 +169,32 @@ fn silence_costs_a_slot_for_seconds_and_the_neighbours_nothing() {
 #[test]
 fn rubbish_after_the_handshake_is_closed() {
     let cluster = Cluster::start(1);
-    let own = identity(&cluster);
-    for identity in [None, Some(own.as_path())] {
-        for (what, bytes) in [
+    let admin_identity = identity(&cluster);
+    for identity_file in [None, Some(admin_identity.as_path())] {
+        for (case, bytes) in [
             ("HTTP/1.1", &b"GET /metrics HTTP/1.1\r\nHost: yard\r\n\r\n"[..]),
             ("rubbish", &[0xa5; 4096]),
-            // A preface of HTTP/2, then a frame longer than any may be.
+            // The HTTP/2 preface, then a frame that exceeds the maximum size.
             ("a long frame", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff\xff\x04\0\0\0\0\0"),
         ] {
-            let mut stream = tls(&cluster, identity, b"h2");
+            let mut stream = tls(&cluster, identity_file, b"h2");
             let _ = stream.write_all(bytes);
             let _ = stream.flush();
-            let said = until_closed(what, &mut stream);
-            let text = String::from_utf8_lossy(&said);
-            assert!(!text.contains("200 OK"), "{what}: {text}");
-            assert!(!stream.conn.is_handshaking(), "{what}: there was no handshake");
+            let response = until_closed(case, &mut stream);
+            let text = String::from_utf8_lossy(&response);
+            assert!(!text.contains("200 OK"), "{case}: {text}");
+            assert!(!stream.conn.is_handshaking(), "{case}: there was no handshake");
         }
         neighbour(&cluster);
     }
     // HTTP/1.1 is only for downloads of the program, which need no certificate.
-    for (identity, expected) in [(Some(own.as_path()), ""), (None, "HTTP/1.1 505")] {
-        let mut stream = tls(&cluster, identity, b"http/1.1");
+    for (identity_file, expected) in [(Some(admin_identity.as_path()), ""), (None, "HTTP/1.1 505")]
+    {
+        let mut stream = tls(&cluster, identity_file, b"http/1.1");
         let _ = stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: yard\r\n\r\n");
-        let said = until_closed("HTTP/1.1", &mut stream);
-        assert_eq!(String::from_utf8_lossy(&said[..said.len().min(12)]), expected);
+        let response = until_closed("HTTP/1.1", &mut stream);
+        let status_len = response.len().min("HTTP/1.1 505".len());
+        assert_eq!(String::from_utf8_lossy(&response[..status_len]), expected);
     }
     neighbour(&cluster);
 }
@@ -194,32 +202,36 @@ fn rubbish_after_the_handshake_is_closed() {
 #[test]
 fn nobody_gets_in_without_a_certificate_of_the_cluster() {
     let cluster = Cluster::start(1);
-    let other = Cluster::start(1);
-    // Of another cluster: the handshake fails. With TLS 1.3 a client hears of it afterwards.
-    let foreign = identity(&other);
-    let mut stream = tls(&cluster, Some(&foreign), b"h2");
+    let other_cluster = Cluster::start(1);
+    // With another cluster's certificate, the handshake fails. In TLS 1.3, the client only notices
+    // that at its next read.
+    let foreign_identity = identity(&other_cluster);
+    let mut stream = tls(&cluster, Some(&foreign_identity), b"h2");
     let _ = stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
     assert_eq!(until_closed("a foreign certificate", &mut stream), b"");
-    // And a client does not speak to a server of another cluster.
-    let ran = other.yard(&["ls", "--address", &cluster.port.address()]).exits(69);
-    ran.says(&["cannot verify the identity of"]);
+    // A client also refuses the coordinator of another cluster.
+    let result = other_cluster
+        .yard(&["ls", "--address", &cluster.port.address()])
+        .exits(exit_code::UNREACHABLE);
+    result.says(&["cannot verify the identity of"]);
 
-    // A node's is none of a user.
-    let config = cluster.home.path("config-node");
-    private_folder(&config.join("yard"));
-    let text = format!(
+    // A node's certificate does not authorize user commands.
+    let config_dir = cluster.home.path("config-node");
+    private_folder(&config_dir.join("yard"));
+    let config_text = format!(
         "current = \"n1\"\n[contexts.n1]\naddresses = [{:?}]\nca = {:?}\nidentity = {:?}\n",
         cluster.port.address(),
         cluster.dev("n1/identity/ca.pem"),
         cluster.dev("n1/identity/identity.pem"),
     );
-    std::fs::write(config.join("yard/config.toml"), text).expect("a file can be written");
-    for words in [&["ls"][..], &["user", "add", "eve"], &["submit", "--", "true"]] {
-        let ran = cluster.home.yard_with(&config, words).run();
-        assert_eq!(ran.code, 77, "{ran}");
+    std::fs::write(config_dir.join("yard/config.toml"), config_text)
+        .expect("a file can be written");
+    for args in [&["ls"][..], &["user", "add", "eve"], &["submit", "--", "true"]] {
+        let result = cluster.home.yard_with(&config_dir, args).run();
+        assert_eq!(result.code, exit_code::DENIED, "{result}");
     }
 
-    // Without any, only a token gets further.
+    // Without a certificate, a client can only redeem a token: other calls are refused.
     let token = cluster.yard(&["node", "invite"]).ok().out;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let code = runtime.expect("a runtime starts").block_on(list_as_nobody(&cluster, token.trim()));
@@ -227,13 +239,14 @@ fn nobody_gets_in_without_a_certificate_of_the_cluster() {
     neighbour(&cluster);
 }
 
-/// What the API says to somebody without a certificate who asks for jobs.
+/// Lists jobs without a client certificate, and returns the error code. The join token only
+/// supplies the fingerprint by which the client verifies the coordinator.
 async fn list_as_nobody(cluster: &Cluster, token: &str) -> tonic::Code {
     let token = Token::parse_for(TokenKind::Join, token).expect("a token");
     let tls = ClientTls::pinned(token.fingerprint);
     let channel = channel(&cluster.port.address(), &tls, Expect::Any(PrincipalKind::Member));
-    let channel = channel.expect("a legal address");
+    let channel = channel.expect("a valid address");
     let mut client = v1::job_service_client::JobServiceClient::new(channel);
-    let answer = client.list(v1::ListJobsRequest::default()).await;
-    answer.expect_err("nobody is asked who they are").code()
+    let list_result = client.list(v1::ListJobsRequest::default()).await;
+    list_result.expect_err("the call requires authentication").code()
 }

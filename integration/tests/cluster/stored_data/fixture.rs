@@ -1,4 +1,5 @@
-//! A cluster whose coordinators come and go, and the data that it has acknowledged.
+//! A cluster whose coordinators a test adds, kills, removes and restores. It tracks the jobs that
+//! the cluster has acknowledged, so that the test can verify their data.
 
 use crate::world::yard::{Ran, Running, Yard};
 use crate::world::{COORDINATOR, Cluster, Port, await_some, await_true};
@@ -7,26 +8,30 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Prints the job's file and its secret, and saves both as the output `m`.
+/// Prints the job's `id.txt` and its secret in upper case, and saves that line in the output `m`.
 const COMMAND: &str = r#"echo "$(cat id.txt) $TOKEN" | tr a-z A-Z | tee "$YARD_OUTPUT_M/m""#;
 
-/// One node, and coordinators that the test starts and stops.
+/// A cluster with one node, and coordinators that the test starts and stops.
 pub(super) struct Site {
-    /// Declared first, so that the processes are killed before the cluster is removed.
+    /// The coordinators by id. Declared first, so that their processes are killed before the
+    /// cluster is removed.
     pub(super) coordinators: BTreeMap<u64, Coordinator>,
     pub(super) cluster: Cluster,
     /// The jobs whose data must be readable.
     pub(super) jobs: Vec<Job>,
-    /// Numbers directories, secrets and jobs.
+    /// The last number that was used to name a directory, secret or job.
     next: u32,
 }
 
+/// A coordinator, which may be stopped.
 pub(super) struct Coordinator {
-    /// Its data directory, next to its settings, keys and log.
+    /// The data directory. The configuration file, key directory and log file are next to it.
     pub(super) directory: PathBuf,
     pub(super) address: String,
-    /// None: the address is that of the cluster's first coordinator.
+    /// Reserves the port of `address`. `None` if that is the port of the first coordinator, which
+    /// [`Cluster`] reserves.
     port: Option<Port>,
+    /// `None` if the coordinator is stopped, or if `yard dev` started it.
     process: Option<Running>,
 }
 
@@ -35,12 +40,13 @@ pub(super) struct Job {
     pub(super) id: u64,
     /// The content of the file `id.txt` in its code.
     pub(super) text: String,
-    /// What it prints and saves.
+    /// The line that the job prints and saves.
     result: String,
     pub(super) is_held: bool,
 }
 
 impl Coordinator {
+    /// The path of the data directory with `suffix` appended.
     fn beside(&self, suffix: &str) -> String {
         format!("{}{suffix}", self.directory.display())
     }
@@ -49,16 +55,17 @@ impl Coordinator {
         self.beside("-keys").into()
     }
 
-    /// Makes the key directory unwritable, even for root.
+    /// Makes the key directory unwritable, even for root, by replacing it with a regular file.
     pub(super) fn block_keys(&self) {
         let _ = fs::remove_dir_all(self.keys());
         fs::write(self.keys(), "").unwrap();
     }
 
-    /// The complete files of one of its stores, sorted.
+    /// The complete bundle files of a store, sorted. `store` is `packs` for job code, or `outputs`
+    /// for output copies.
     pub(super) fn packs(&self, store: &str) -> Vec<PathBuf> {
         let mut files = files_in(&self.directory.join(store));
-        files.retain(|file| file.extension().is_some_and(|end| end == "pack"));
+        files.retain(|file| file.extension().is_some_and(|extension| extension == "pack"));
         files
     }
 
@@ -72,8 +79,9 @@ impl Site {
         let cluster = Cluster::start(1);
         let directory = cluster.dev(COORDINATOR);
         let address = cluster.port.address();
-        let first = Coordinator { directory, address, port: None, process: None };
-        Site { coordinators: [(1, first)].into(), cluster, jobs: Vec::new(), next: 0 }
+        let first_coordinator = Coordinator { directory, address, port: None, process: None };
+        let coordinators = [(1, first_coordinator)].into();
+        Site { coordinators, cluster, jobs: Vec::new(), next: 0 }
     }
 
     pub(super) fn yard(&self, arguments: &[&str]) -> Yard {
@@ -89,41 +97,51 @@ impl Site {
         self.next
     }
 
-    /// The settings of a coordinator that does not exist yet.
+    /// Writes the configuration file of a coordinator that does not exist yet.
     fn prepare(&mut self, address: String, port: Option<Port>) -> Coordinator {
         let name = format!("c{}", self.number());
         let directory = self.cluster.dev(&name);
-        let settings =
+        let config =
             format!("folder = {directory:?}\nlisten = {address:?}\nlongest_lease_ms = 60000\n");
         let coordinator = Coordinator { directory, address, port, process: None };
-        fs::write(coordinator.beside(".toml"), settings).unwrap();
+        fs::write(coordinator.beside(".toml"), config).unwrap();
         coordinator
     }
 
-    /// Joins a coordinator without starting it. Returns its id.
+    /// Joins a new coordinator to the cluster without starting it. Returns its id.
     pub(super) fn join(&mut self) -> u64 {
         let port = Port::reserve();
-        let new = self.prepare(port.address(), Some(port));
+        let coordinator = self.prepare(port.address(), Some(port));
         let token = await_some("the cluster has a leader", || {
-            let ran = self.yard(&["cluster", "token"]).run();
-            (ran.code == 0).then_some(ran.out)
+            let result = self.yard(&["cluster", "token"]).run();
+            (result.code == 0).then_some(result.out)
         });
-        // One of them may be dead.
-        let all: Vec<&str> = self.coordinators.values().map(|it| it.address.as_str()).collect();
-        let all = all.join(",");
-        let settings = new.beside(".toml");
-        let join =
-            ["coordinator", "join", &all, "-", "--address", &new.address, "--config", &settings];
-        let joined = self.yard(&join).input(&token).ok();
-        let (_, rest) = joined.err.split_once("this machine is coordinator ").unwrap();
+        // Pass all coordinators, because one of them may be dead.
+        let addresses: Vec<&str> =
+            self.coordinators.values().map(|peer| peer.address.as_str()).collect();
+        let addresses = addresses.join(",");
+        let config_file = coordinator.beside(".toml");
+        let join_args = [
+            "coordinator",
+            "join",
+            &addresses,
+            "-",
+            "--address",
+            &coordinator.address,
+            "--config",
+            &config_file,
+        ];
+        let join_result = self.yard(&join_args).input(&token).ok();
+        let (_, rest) = join_result.err.split_once("this machine is coordinator ").unwrap();
         let id = rest.split(|c: char| !c.is_ascii_digit()).next().unwrap().parse().unwrap();
-        self.coordinators.insert(id, new);
+        self.coordinators.insert(id, coordinator);
         id
     }
 
     fn spawn(&self, coordinator: &Coordinator) -> Running {
-        let run = self.yard(&["coordinator", "run", "--config", &coordinator.beside(".toml")]);
-        run.within(&["sh", "-c", r#"exec "$@" >>"$0" 2>&1"#, &coordinator.beside(".log")]).spawn()
+        let command = self.yard(&["coordinator", "run", "--config", &coordinator.beside(".toml")]);
+        let log_file = coordinator.beside(".log");
+        command.within(&["sh", "-c", r#"exec "$@" >>"$0" 2>&1"#, &log_file]).spawn()
     }
 
     /// Starts a coordinator, and waits until it is up to date.
@@ -131,11 +149,13 @@ impl Site {
         let process = self.spawn(&self.coordinators[&id]);
         self.coordinators.get_mut(&id).unwrap().process = Some(process);
         await_true("the coordinator is up to date", || {
-            self.member(id).is_some_and(|it| it["reachable"] == true && it["lag_entries"] == 0)
+            self.member(id)
+                .is_some_and(|status| status["reachable"] == true && status["lag_entries"] == 0)
         });
     }
 
-    /// Also waits until the node knows it, so that the others can be removed.
+    /// Starts a coordinator, and waits until it is up to date and the node renews its lease there.
+    /// After that, the other coordinators can be removed.
     pub(super) fn run(&mut self, id: u64) {
         self.start_coordinator(id);
         await_true("the node knows the coordinator", || {
@@ -145,95 +165,119 @@ impl Site {
     }
 
     pub(super) fn kill(&mut self, id: u64) {
-        let started_by_dev = self.cluster.dev("coordinator.pid");
-        if let Some(process) = crate::world::process::of_file(&started_by_dev).filter(|_| id == 1) {
+        // `yard dev` started coordinator 1, so only a PID file identifies its process.
+        let pid_file = self.cluster.dev("coordinator.pid");
+        if let Some(process) = crate::world::process::of_file(&pid_file).filter(|_| id == 1) {
             process.kill();
             process.await_end();
         }
         self.coordinators.get_mut(&id).unwrap().kill();
     }
 
+    /// Runs `yard cluster remove`, which may fail.
     pub(super) fn remove(&self, id: u64, flags: &[&str]) -> Ran {
         self.yard(&[&["cluster", "remove", &id.to_string(), "--yes"], flags].concat()).run()
     }
 
-    /// Stops a coordinator, and deletes all of its data.
+    /// Stops a coordinator, and deletes all of its data. Returns the result of `yard coordinator
+    /// reset`, and the coordinator.
     pub(super) fn reset(&mut self, id: u64) -> (Ran, Coordinator) {
         self.kill(id);
-        let gone = self.coordinators.remove(&id).unwrap();
-        let reset = ["coordinator", "reset", "--config", &gone.beside(".toml"), "--yes"];
-        (self.yard(&reset).ok(), gone)
+        let coordinator = self.coordinators.remove(&id).unwrap();
+        let reset_args =
+            ["coordinator", "reset", "--config", &coordinator.beside(".toml"), "--yes"];
+        (self.yard(&reset_args).ok(), coordinator)
     }
 
-    /// Replaces all coordinators by one that is restored at the address of one of them.
-    pub(super) fn restore(&mut self, at: u64, backup: &[&str]) {
+    /// Replaces all coordinators with one that is restored from a backup, at the address of
+    /// coordinator `address_of`. `backup_args` are the backup's path and its flags.
+    pub(super) fn restore(&mut self, address_of: u64, backup_args: &[&str]) {
         self.ids().into_iter().for_each(|id| self.kill(id));
-        let (_, old) = self.reset(at);
+        let (_, replaced) = self.reset(address_of);
         for id in self.ids() {
             self.reset(id);
         }
-        let mut new = self.prepare(old.address, old.port);
-        let settings = new.beside(".toml");
-        let place = ["--config", &settings, "--address", &new.address, "--yes"];
-        self.yard(&[&["coordinator", "restore"], backup, &place].concat()).ok();
-        new.process = Some(self.spawn(&new));
+        let mut restored = self.prepare(replaced.address, replaced.port);
+        let config_file = restored.beside(".toml");
+        let config_args = ["--config", &config_file, "--address", &restored.address, "--yes"];
+        self.yard(&[&["coordinator", "restore"], backup_args, &config_args].concat()).ok();
+        restored.process = Some(self.spawn(&restored));
         let id = await_some("the restored coordinator leads", || self.status()?["leader"].as_u64());
-        self.coordinators.insert(id, new);
+        self.coordinators.insert(id, restored);
     }
 
+    /// The JSON of `yard cluster status`, or `None` if the command fails.
     pub(super) fn status(&self) -> Option<Value> {
-        let ran = self.yard(&["cluster", "status", "-o", "json"]).run();
-        (ran.code == 0).then(|| ran.json())
+        let result = self.yard(&["cluster", "status", "-o", "json"]).run();
+        (result.code == 0).then(|| result.json())
     }
 
+    /// One coordinator's entry in the cluster status.
     pub(super) fn member(&self, id: u64) -> Option<Value> {
-        self.status()?["members"].as_array()?.iter().find(|it| it["id"] == id).cloned()
+        self.status()?["members"].as_array()?.iter().find(|member| member["id"] == id).cloned()
     }
 
-    /// Waits until the logs of all finished jobs have arrived, and everything has all its copies.
+    /// Waits until the logs of all finished jobs have reached a coordinator, and all stored data is
+    /// fully replicated.
     pub(super) fn await_replicated(&self) {
         for job in self.jobs.iter().filter(|job| !job.is_held) {
-            let name = format!("{}.", job.id);
+            let file_prefix = format!("{}.", job.id);
             let is_replica = |file: &PathBuf| {
-                file.file_name().unwrap().to_string_lossy().starts_with(&name)
-                    && file.metadata().is_ok_and(|it| it.len() >= job.result.len() as u64)
+                file.file_name().unwrap().to_string_lossy().starts_with(&file_prefix)
+                    && file
+                        .metadata()
+                        .is_ok_and(|metadata| metadata.len() >= job.result.len() as u64)
             };
             await_true("the log has reached a coordinator", || {
-                let mut all = self.coordinators.values();
-                all.any(|one| files_in(&one.directory.join("copies")).iter().any(is_replica))
+                self.coordinators.values().any(|coordinator| {
+                    let log_replicas = files_in(&coordinator.directory.join("copies"));
+                    log_replicas.iter().any(is_replica)
+                })
             });
         }
         await_true("all stored data is fully replicated", || {
             let Some(status) = self.status() else { return false };
-            let data = &status["replication"];
-            let members = data["members"].as_array().cloned().unwrap_or_default();
-            data["healthy"] == true && members.iter().all(|member| member["listed"] == true)
+            let replication = &status["replication"];
+            let members = replication["members"].as_array().cloned().unwrap_or_default();
+            replication["healthy"] == true && members.iter().all(|member| member["listed"] == true)
         });
     }
 
-    /// Submits a job whose code also has a file of `shared_bytes`, which is the same for all jobs.
-    /// Unless the job is held, this waits for its success.
-    pub(super) fn submit(&mut self, is_held: bool, shared_bytes: usize) -> u64 {
+    /// Submits a job with `--hold`. Its code has a file of `shared_bytes` that is the same for all
+    /// jobs.
+    pub(super) fn submit_held_job(&mut self, shared_bytes: usize) -> u64 {
+        let is_held = true;
+        self.submit(is_held, shared_bytes)
+    }
+
+    /// Like [`Self::submit_held_job`], but lets the job run, and waits until it has succeeded.
+    pub(super) fn run_job(&mut self, shared_bytes: usize) -> u64 {
+        let is_held = false;
+        self.submit(is_held, shared_bytes)
+    }
+
+    /// Submits a job with its own code and secret. Unless it is held, waits until it has succeeded.
+    fn submit(&mut self, is_held: bool, shared_bytes: usize) -> u64 {
         let number = self.number();
-        let text = format!("code-of-{number}.");
-        let secret = format!("s{number}");
-        self.yard(&["secret", "set", &secret]).input(&format!("value-{number}")).ok();
-        let code = self.cluster.home.work().join(format!("code-{number}"));
-        fs::create_dir(&code).unwrap();
-        fs::write(code.join("id.txt"), &text).unwrap();
-        fs::write(code.join("shared.txt"), vec![b'x'; shared_bytes]).unwrap();
-        let secrets = format!("secrets: {{TOKEN: {{secret: {secret}, as: env}}}}");
+        let code_text = format!("code-of-{number}.");
+        let secret_name = format!("s{number}");
+        self.yard(&["secret", "set", &secret_name]).input(&format!("value-{number}")).ok();
+        let code_dir = self.cluster.home.work().join(format!("code-{number}"));
+        fs::create_dir(&code_dir).unwrap();
+        fs::write(code_dir.join("id.txt"), &code_text).unwrap();
+        fs::write(code_dir.join("shared.txt"), vec![b'x'; shared_bytes]).unwrap();
+        let secrets_field = format!("secrets: {{TOKEN: {{secret: {secret_name}, as: env}}}}");
         let script = format!("yard report id=$YARD_JOB_ID; {COMMAND}");
-        let file = format!("{secrets}\ncode: .\noutputs: [m]\ncommand: |\n  {script}\n");
-        fs::write(code.join("job.yaml"), file).unwrap();
-        let hold: &[&str] = if is_held { &["--hold"] } else { &[] };
-        let submit = [&["submit", "job.yaml"], &crate::world::SMALL[..], hold].concat();
-        let id = self.yard(&submit).directory(&code).ok().out.trim().parse().unwrap();
+        let job_file = format!("{secrets_field}\ncode: .\noutputs: [m]\ncommand: |\n  {script}\n");
+        fs::write(code_dir.join("job.yaml"), job_file).unwrap();
+        let hold_flag: &[&str] = if is_held { &["--hold"] } else { &[] };
+        let submit_args = [&["submit", "job.yaml"], &crate::world::SMALL[..], hold_flag].concat();
+        let id = self.yard(&submit_args).directory(&code_dir).ok().out.trim().parse().unwrap();
         if !is_held {
             assert_eq!(self.cluster.wait(id), 0);
         }
-        let result = format!("{text} value-{number}\n").to_uppercase();
-        self.jobs.push(Job { id, text, result, is_held });
+        let expected_line = format!("{code_text} value-{number}\n").to_uppercase();
+        self.jobs.push(Job { id, text: code_text, result: expected_line, is_held });
         id
     }
 
@@ -253,20 +297,21 @@ impl Site {
         self.read_all();
     }
 
-    /// Reads the code, outputs and logs of all jobs.
+    /// Checks the code, outputs, attempt history, metrics, audit record and logs of all jobs.
     pub(super) fn read_all(&self) {
-        for Job { id, text, result, .. } in &self.jobs {
-            let read = |path: &str| self.yard(&["files", "cat", &format!("{id}:{path}")]).ok().out;
-            assert_eq!(read("code/id.txt"), *text);
-            assert_eq!(read("m/m"), *result);
+        for Job { id, text: code_text, result: expected_line, .. } in &self.jobs {
+            let read_file =
+                |path: &str| self.yard(&["files", "cat", &format!("{id}:{path}")]).ok().out;
+            assert_eq!(read_file("code/id.txt"), *code_text);
+            assert_eq!(read_file("m/m"), *expected_line);
             let timeline = self.yard(&["show", &id.to_string()]).ok().out;
             assert!(timeline.contains("placed on n1"), "{timeline}");
-            await_true("the metrics and the audit record are here", || {
+            await_true("the metrics and the audit record are readable", || {
                 let audit = self.cluster.json(&["audit", "job", &id.to_string()]);
                 self.cluster.job(*id)["metrics"]["id"] == *id as f64
                     && audit["items"][0]["action"] == "submit"
             });
-            assert_eq!(self.yard(&["logs", &id.to_string()]).ok().out, *result);
+            assert_eq!(self.yard(&["logs", &id.to_string()]).ok().out, *expected_line);
         }
     }
 }
@@ -279,20 +324,21 @@ pub(super) fn files_in(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Inverts one byte of a file in place. `position` chooses it, given the content; none: the file
-/// stays as it is. Returns whether it was changed.
-pub(super) fn corrupt(file: &Path, position: impl FnOnce(&[u8]) -> Option<usize>) -> bool {
+/// Inverts one byte of a file in place. `choose_offset` gets the content and picks the byte, or
+/// returns `None` to leave the file unchanged. Returns whether the file was changed.
+pub(super) fn corrupt(file: &Path, choose_offset: impl FnOnce(&[u8]) -> Option<usize>) -> bool {
     use std::os::unix::fs::FileExt;
     let bytes = fs::read(file).unwrap();
-    let Some(at) = position(&bytes) else { return false };
+    let Some(offset) = choose_offset(&bytes) else { return false };
     let file = fs::OpenOptions::new().write(true).open(file).unwrap();
-    file.write_all_at(&[!bytes[at]], at as u64).unwrap();
+    file.write_all_at(&[!bytes[offset]], offset as u64).unwrap();
     true
 }
 
-/// Corrupts a text wherever these files have it. At least one must.
+/// Corrupts the first occurrence of `text` in each file. Panics if no file contains it.
 pub(super) fn corrupt_text(files: &[PathBuf], text: &str) {
-    let find = |bytes: &[u8]| bytes.windows(text.len()).position(|it| it == text.as_bytes());
-    let changed = files.iter().filter(|file| corrupt(file, find)).count();
-    assert!(changed > 0, "{text:?} is not in {files:?}");
+    let find_text =
+        |bytes: &[u8]| bytes.windows(text.len()).position(|window| window == text.as_bytes());
+    let corrupted_count = files.iter().filter(|file| corrupt(file, find_text)).count();
+    assert!(corrupted_count > 0, "{text:?} is not in {files:?}");
 }

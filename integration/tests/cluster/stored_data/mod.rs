@@ -1,140 +1,164 @@
-//! The data that coordinators store outside of the log survives changes of the coordinators.
+//! The data that coordinators store outside of the Raft log survives membership changes.
+//!
+//! In a coordinator's data directory, `packs` holds code bundles, `outputs` holds output copies,
+//! and `copies` holds log replicas.
 #![allow(clippy::unwrap_used)]
 
 mod fixture;
 mod last_copies;
 mod schedules;
 
+use crate::exit_code;
 use crate::world::await_true;
 use fixture::{Site, corrupt_text, files_in};
 use std::fs;
 
-/// The size of a file that the code of all jobs has.
+/// The size of a file that is identical in the code of all jobs.
 const SHARED_BYTES: usize = 600_000;
+/// Replaces [`SHARED_BYTES`] for jobs whose shared file does not matter.
+const TINY_SHARED_BYTES: usize = 1;
 
 #[test]
 fn data_follows_a_replaced_coordinator_and_last_copies_are_not_dropped() {
-    let mut site = Site::start();
-    let finished = site.submit(false, SHARED_BYTES);
-    site.submit(true, SHARED_BYTES);
-    site.await_replicated();
+    let mut fixture = Site::start();
+    let finished_job = fixture.run_job(SHARED_BYTES);
+    fixture.submit_held_job(SHARED_BYTES);
+    fixture.await_replicated();
 
     // A learner that cannot store the key does not vote, and the operator sees why.
-    let second = site.join();
-    site.coordinators[&second].block_keys();
-    site.run(second);
-    let refused = site.yard(&["cluster", "add", "2"]).exits(1);
-    refused.says(&["cannot vote yet", "default/s1, default/s2", "cannot store the keys"]);
-    let lines = ["under-replicated: 1 encryption key", "coordinator 2 cannot vote until"];
+    let second_id = fixture.join();
+    fixture.coordinators[&second_id].block_keys();
+    fixture.run(second_id);
+    let refusal = fixture.yard(&["cluster", "add", "2"]).exits(exit_code::REJECTED);
+    refusal.says(&["cannot vote yet", "default/s1, default/s2", "cannot store the keys"]);
+    let expected_lines = ["under-replicated: 1 encryption key", "coordinator 2 cannot vote until"];
     await_true("the status shows what the learner lacks", || {
-        let status = site.yard(&["cluster", "status"]).ok().out;
-        lines.iter().all(|line| status.contains(line))
+        let status = fixture.yard(&["cluster", "status"]).ok().out;
+        expected_lines.iter().all(|line| status.contains(line))
     });
-    fs::remove_file(site.coordinators[&second].keys()).unwrap();
-    await_true("it votes", || site.member(second).is_some_and(|it| it["role"] == "Follower"));
-    site.await_replicated();
+    fs::remove_file(fixture.coordinators[&second_id].keys()).unwrap();
+    await_true("the new coordinator votes", || {
+        fixture.member(second_id).is_some_and(|member| member["role"] == "Follower")
+    });
+    fixture.await_replicated();
 
-    // It has pulled the code of both jobs, and their shared file only once.
-    let packs = site.coordinators[&second].packs("packs");
-    let bytes: u64 = packs.iter().map(|pack| fs::metadata(pack).unwrap().len()).sum();
-    assert_eq!((packs.len(), bytes / SHARED_BYTES as u64), (2, 1), "{bytes} bytes");
+    // The new coordinator has pulled the code of both jobs, and their shared file only once.
+    assert_shared_file_stored_once(&fixture, second_id, 2);
 
-    // A removal keeps the last copy of the key.
-    site.coordinators[&second].block_keys();
-    let refused = site.remove(1, &[]);
-    assert_eq!(refused.code, 1, "{refused}");
-    refused.says(&["last copy of 1 encryption key (secrets default/s1, default/s2)", "--force"]);
-    fs::remove_file(site.coordinators[&second].keys()).unwrap();
+    // The removal of a coordinator that has the last copy of the key is refused.
+    let first_id = 1;
+    fixture.coordinators[&second_id].block_keys();
+    let refusal = fixture.remove(first_id, &[]);
+    assert_eq!(refusal.code, exit_code::REJECTED, "{refusal}");
+    refusal.says(&["last copy of 1 encryption key (secrets default/s1, default/s2)", "--force"]);
+    fs::remove_file(fixture.coordinators[&second_id].keys()).unwrap();
 
-    // It also finds damage in the remaining copies while the intact ones still exist.
-    corrupt_text(&site.coordinators[&second].packs("outputs"), "CODE-OF-1");
-    corrupt_text(&site.coordinators[&second].packs("packs"), "code-of-2");
-    corrupt_text(&files_in(&site.coordinators[&second].directory.join("copies")), "CODE-OF-1");
-    let removed = site.remove(1, &[]);
-    assert!(removed.code == 0 && !removed.err.contains("lost"), "{removed}");
-    site.reset(1).0.says(&["copies of outputs and logs"]);
-    let retried = site.yard(&["retry", &finished.to_string()]).ok();
-    assert_eq!(site.cluster.wait(retried.out.trim().parse().unwrap()), 0);
-    site.verify();
+    // A removal also detects and repairs damage in the remaining copies, while the intact ones
+    // still exist.
+    corrupt_text(&fixture.coordinators[&second_id].packs("outputs"), "CODE-OF-1");
+    corrupt_text(&fixture.coordinators[&second_id].packs("packs"), "code-of-2");
+    corrupt_text(
+        &files_in(&fixture.coordinators[&second_id].directory.join("copies")),
+        "CODE-OF-1",
+    );
+    let removal = fixture.remove(first_id, &[]);
+    assert!(removal.code == 0 && !removal.err.contains("lost"), "{removal}");
+    let (reset_result, _) = fixture.reset(first_id);
+    reset_result.says(&["copies of outputs and logs"]);
+    let retry_result = fixture.yard(&["retry", &finished_job.to_string()]).ok();
+    assert_eq!(fixture.cluster.wait(retry_result.out.trim().parse().unwrap()), 0);
+    fixture.verify();
 
-    a_forced_removal_names_what_it_loses(&mut site, second);
+    a_forced_removal_names_what_it_loses(&mut fixture, second_id);
 }
 
-fn a_forced_removal_names_what_it_loses(site: &mut Site, leaving: u64) {
-    let third = site.join();
-    site.start_coordinator(third);
-    site.yard(&["cluster", "add", &third.to_string()]).ok();
-    site.coordinators[&third].block_keys();
-    let removed = site.remove(leaving, &["--force"]);
-    assert_eq!(removed.code, 0, "{removed}");
-    removed.says(&["lost: the last copy of 1 encryption key (secrets default/s1, default/s2)"]);
-    let status = site.cluster.json(&["cluster", "status"]);
+/// Checks that a coordinator has one code bundle per job, and stores their shared file only once.
+fn assert_shared_file_stored_once(fixture: &Site, coordinator_id: u64, job_count: usize) {
+    let bundles = fixture.coordinators[&coordinator_id].packs("packs");
+    let bytes: u64 = bundles.iter().map(|bundle| fs::metadata(bundle).unwrap().len()).sum();
+    let shared_file_copies = bytes / SHARED_BYTES as u64;
+    assert_eq!((bundles.len(), shared_file_copies), (job_count, 1), "{bytes} bytes");
+}
+
+fn a_forced_removal_names_what_it_loses(fixture: &mut Site, leaving_id: u64) {
+    let third_id = fixture.join();
+    fixture.start_coordinator(third_id);
+    fixture.yard(&["cluster", "add", &third_id.to_string()]).ok();
+    fixture.coordinators[&third_id].block_keys();
+    let removal = fixture.remove(leaving_id, &["--force"]);
+    assert_eq!(removal.code, 0, "{removal}");
+    removal.says(&["lost: the last copy of 1 encryption key (secrets default/s1, default/s2)"]);
+    let status = fixture.cluster.json(&["cluster", "status"]);
     let kinds = &status["replication"]["kinds"];
     assert_eq!(kinds["keys"]["lost"]["secret_names"][0], "default/s1", "{status}");
     assert_eq!(kinds["outputs"]["items"], 3, "everything else was moved: {status}");
-    site.read_all();
+    fixture.read_all();
 }
 
 #[test]
 fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
-    let mut site = Site::start();
-    let job = site.submit(true, 1);
-    let id = job.to_string();
-    site.kill(1);
-    let keys = site.coordinators[&1].keys();
-    let saved = site.cluster.home.path("saved-keys");
-    fs::rename(&keys, &saved).unwrap();
-    site.start_coordinator(1);
+    let mut fixture = Site::start();
+    let job = fixture.submit_held_job(TINY_SHARED_BYTES);
+    let job_arg = job.to_string();
+    let coordinator_id = 1;
+    fixture.kill(coordinator_id);
+    let key_dir = fixture.coordinators[&coordinator_id].keys();
+    let saved_key_dir = fixture.cluster.home.path("saved-keys");
+    fs::rename(&key_dir, &saved_key_dir).unwrap();
+    fixture.start_coordinator(coordinator_id);
 
-    site.yard(&["release", &id]).ok();
+    fixture.yard(&["release", &job_arg]).ok();
     await_true("the job is retried because of the key", || {
-        let why = site.yard(&["why", &id]).ok().out;
+        let why = fixture.yard(&["why", &job_arg]).ok().out;
         why.contains("PrepareFailed(SecretKey)") && why.contains("retried until then")
     });
-    let doctor = site.yard(&["doctor"]).exits(1);
+    let doctor = fixture.yard(&["doctor"]).exits(exit_code::REJECTED);
     assert!(doctor.out.contains("lost: 1 encryption key (secret default/s1)"), "{doctor}");
 
-    fs::rename(&saved, &keys).unwrap();
-    let status = site.cluster.json(&["cluster", "status"]);
+    fs::rename(&saved_key_dir, &key_dir).unwrap();
+    let status = fixture.cluster.json(&["cluster", "status"]);
     assert_eq!(status["replication"]["kinds"]["keys"]["lost"]["items"], 0, "{status}");
-    assert_eq!(site.cluster.wait(job), 0);
+    assert_eq!(fixture.cluster.wait(job), 0);
 }
 
 #[test]
 fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_after_an_outage() {
-    let mut site = Site::start();
-    site.submit(true, 1);
+    let mut fixture = Site::start();
+    fixture.submit_held_job(TINY_SHARED_BYTES);
 
-    let backup = site.cluster.home.path("backup").display().to_string();
-    let second = site.join();
-    let third = site.join();
-    let [code, logs] = ["packs", "copies"].map(|it| site.coordinators[&third].directory.join(it));
-    fs::write(&code, "").unwrap();
-    fs::write(&logs, "").unwrap();
-    site.start_coordinator(second);
-    site.start_coordinator(third);
-    let is_learner = |site: &Site| site.member(third).map(|it| it["role"] == "Learner");
+    let backup = fixture.cluster.home.path("backup").display().to_string();
+    let second_id = fixture.join();
+    let third_id = fixture.join();
+    // A regular file in place of a store's directory makes the store inaccessible.
+    let third_dir = &fixture.coordinators[&third_id].directory;
+    let code_store = third_dir.join("packs");
+    let log_store = third_dir.join("copies");
+    fs::write(&code_store, "").unwrap();
+    fs::write(&log_store, "").unwrap();
+    fixture.start_coordinator(second_id);
+    fixture.start_coordinator(third_id);
+    let is_learner =
+        |fixture: &Site| fixture.member(third_id).map(|member| member["role"] == "Learner");
     await_true("the leader holds back the vote", || {
-        let log = fs::read_to_string(site.cluster.dev("coordinator.log")).unwrap();
+        let log = fs::read_to_string(fixture.cluster.dev("coordinator.log")).unwrap();
         log.lines().any(|line| line.contains("cannot vote") && line.contains("cannot access"))
     });
-    assert_ne!(is_learner(&site), Some(false));
-    fs::remove_file(&code).unwrap();
-    await_true("it votes", || is_learner(&site) == Some(false));
+    assert_ne!(is_learner(&fixture), Some(false));
+    fs::remove_file(&code_store).unwrap();
+    await_true("the new coordinator votes", || is_learner(&fixture) == Some(false));
 
-    // A backup does not take an unreadable store for an empty one.
-    let address = site.coordinators[&third].address.as_str();
-    let saved = site.yard(&["--address", address, "cluster", "snapshot", "save", &backup]);
-    saved.exits(1).says(&["Y3012", "cannot list them"]);
-    fs::remove_file(&logs).unwrap();
+    // A backup fails on an unreadable store, instead of treating it as empty.
+    let address = fixture.coordinators[&third_id].address.as_str();
+    let save_command =
+        fixture.yard(&["--address", address, "cluster", "snapshot", "save", &backup]);
+    save_command.exits(exit_code::REJECTED).says(&["Y3012", "cannot list them"]);
+    fs::remove_file(&log_store).unwrap();
 
-    site.kill(third);
+    fixture.kill(third_id);
     for _ in 0..3 {
-        site.submit(true, SHARED_BYTES);
+        fixture.submit_held_job(SHARED_BYTES);
     }
-    site.start_coordinator(third);
-    site.await_replicated();
-    let packs = site.coordinators[&third].packs("packs");
-    let bytes: u64 = packs.iter().map(|pack| fs::metadata(pack).unwrap().len()).sum();
-    assert_eq!((packs.len(), bytes / SHARED_BYTES as u64), (4, 1), "{bytes} bytes");
+    fixture.start_coordinator(third_id);
+    fixture.await_replicated();
+    assert_shared_file_stored_once(&fixture, third_id, 4);
 }

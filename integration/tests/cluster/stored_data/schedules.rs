@@ -1,20 +1,23 @@
 //! Random schedules of replacements, outages, damage and restores. A seed determines the steps, but
 //! not their timing. `YARD_SEEDS=first..end` selects the seeds.
 //!
-//! The data has two copies, so a schedule has one fault at a time: while a coordinator may have
-//! damage that it has not noticed, no other one is damaged or lost.
+//! Each item has only two copies, so a schedule has one fault at a time: while a coordinator may
+//! have undetected damage, no other coordinator is damaged or lost.
 
 use super::fixture::{Site, corrupt, corrupt_text, files_in};
 use crate::chance::Chance;
+use crate::exit_code;
 use crate::world::{await_some, await_true};
 use std::fs;
 use std::path::PathBuf;
 
-/// The random steps of one schedule.
+/// The number of random steps in one schedule.
 const STEPS: usize = 4;
+/// The size of a file that is identical in the code of all jobs.
 const SHARED_BYTES: usize = 3_000;
 
-/// Saves a checkpoint whenever the test changes `$AT/step`, and keeps only the newest one.
+/// A job that saves a checkpoint whenever the test changes `$AT/step`, and keeps only the newest
+/// one. Each attempt writes its number and the step from which it resumed to `$AT/began`.
 const TRAINER: &str = r#"
 stop: { grace: 0s }
 command: |
@@ -33,13 +36,14 @@ command: |
   done
 "#;
 
+/// One disruption of a schedule.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// Adds a coordinator, and removes a running one.
     Replace,
     /// Loses a coordinator with its disk, and replaces it.
     ReplaceDead,
-    /// Goes from three coordinators to one, and back.
+    /// Shrinks the cluster from three coordinators to one, and grows it again.
     Shrink,
     /// Runs jobs while a coordinator is down.
     Outage,
@@ -52,25 +56,33 @@ enum Step {
 const ALL: [Step; 6] =
     [Step::Replace, Step::ReplaceDead, Step::Shrink, Step::Outage, Step::Corrupt, Step::Restore];
 
+/// One run of random disruptions, with a training job that runs throughout.
 struct Schedule {
     site: Site,
     chance: Chance,
-    /// The coordinator that may have unnoticed damage.
+    /// The coordinator that may have undetected damage.
     damaged: Option<u64>,
-    /// The directory through which the test controls the trainer.
+    /// The directory through which the test controls the trainer: its `$AT`.
     at: PathBuf,
     trainer: u64,
-    /// The step of its last acknowledged checkpoint.
+    /// The training step of the trainer's last acknowledged checkpoint.
     saved: u32,
     backups: u32,
+}
+
+/// The start of an attempt of the trainer.
+struct TrainerStart {
+    attempt: u32,
+    /// The training step from which the attempt resumed.
+    resume_step: u32,
 }
 
 #[test]
 #[ignore = "slow: 50 schedules with real coordinators"]
 fn acknowledged_data_survives_random_schedules() {
     let range = std::env::var("YARD_SEEDS").unwrap_or_else(|_| "0..50".into());
-    let (first, end) = range.split_once("..").expect("a range of seeds such as 0..50");
-    let seeds = first.parse::<u64>().unwrap()..end.parse().unwrap();
+    let (first_seed, end_seed) = range.split_once("..").expect("a range of seeds such as 0..50");
+    let seeds = first_seed.parse::<u64>().unwrap()..end_seed.parse().unwrap();
     assert!(!seeds.is_empty(), "YARD_SEEDS is an empty range");
     for seed in seeds {
         println!("seed {seed}; to repeat it, set YARD_SEEDS={seed}..{}", seed + 1);
@@ -80,27 +92,40 @@ fn acknowledged_data_survives_random_schedules() {
 
 impl Schedule {
     fn start(seed: u64) -> Schedule {
-        let site = Site::start();
-        let at = site.cluster.home.path("at");
-        fs::create_dir(&at).unwrap();
-        fs::write(at.join("step"), "0\n").unwrap();
-        fs::write(site.cluster.home.work().join("trainer.yaml"), TRAINER).unwrap();
-        let checkpoint =
-            format!("checkpoint={{dir: {}, mode: published, notice: 0s}}", at.display());
-        let variable = format!("AT={}", at.display());
-        let trainer =
-            site.cluster.submit(&["trainer.yaml", "--set", &checkpoint, "--env", &variable]);
-        let chance = Chance::new(seed, "stored data");
-        Schedule { site, chance, damaged: None, at, trainer, saved: 0, backups: 0 }
+        let fixture = Site::start();
+        let control_dir = fixture.cluster.home.path("at");
+        fs::create_dir(&control_dir).unwrap();
+        fs::write(control_dir.join("step"), "0\n").unwrap();
+        fs::write(fixture.cluster.home.work().join("trainer.yaml"), TRAINER).unwrap();
+        let checkpoint_setting =
+            format!("checkpoint={{dir: {}, mode: published, notice: 0s}}", control_dir.display());
+        let control_variable = format!("AT={}", control_dir.display());
+        let trainer_job = fixture.cluster.submit(&[
+            "trainer.yaml",
+            "--set",
+            &checkpoint_setting,
+            "--env",
+            &control_variable,
+        ]);
+        let rng = Chance::new(seed, "stored data");
+        Schedule {
+            site: fixture,
+            chance: rng,
+            damaged: None,
+            at: control_dir,
+            trainer: trainer_job,
+            saved: 0,
+            backups: 0,
+        }
     }
 
     fn run(mut self) {
         self.grow();
         self.work();
         for _ in 0..STEPS {
-            let step = self.chance.of(&ALL).unwrap();
-            println!("  {step:?} with coordinators {:?}", self.site.ids());
-            match step {
+            let disruption = self.chance.of(&ALL).unwrap();
+            println!("  {disruption:?} with coordinators {:?}", self.site.ids());
+            match disruption {
                 Step::Replace => self.replace(),
                 Step::ReplaceDead => self.replace_dead(),
                 Step::Shrink => self.shrink(),
@@ -109,13 +134,13 @@ impl Schedule {
                 Step::Restore => self.restore(),
             }
         }
-        let (attempt, _) = self.began(0);
+        let attempt = self.current_trainer_attempt();
         self.site.yard(&["requeue", &self.trainer.to_string()]).ok();
-        assert_eq!(self.began(attempt).1, self.saved, "the trainer resumes from its checkpoint");
+        self.assert_trainer_resumes_after(attempt);
         self.site.yard(&["cancel", &self.trainer.to_string()]).ok();
         self.site.verify();
-        // The node could have sent lost copies again. Now that it is gone, only replication can
-        // bring the data to the one coordinator that remains.
+        // Until now, the node could have sent lost copies again. Now that it is removed, only
+        // replication can bring the data to the one coordinator that remains.
         for _ in 0..2 {
             let id = self.any_coordinator();
             self.remove(id);
@@ -127,17 +152,18 @@ impl Schedule {
         self.chance.of(&self.site.ids()).unwrap()
     }
 
-    /// A coordinator whose copies may be lost.
+    /// Waits for full replication, and chooses a coordinator that can safely lose its copies: the
+    /// damaged one if there is one, and otherwise a random one.
     fn victim(&mut self) -> u64 {
         self.site.await_replicated();
-        let any = self.any_coordinator();
-        self.damaged.filter(|id| self.site.coordinators.contains_key(id)).unwrap_or(any)
+        let random_id = self.any_coordinator();
+        self.damaged.filter(|id| self.site.coordinators.contains_key(id)).unwrap_or(random_id)
     }
 
-    /// Makes data of every kind.
+    /// Creates stored data of every kind.
     fn work(&mut self) {
-        self.site.submit(true, SHARED_BYTES);
-        self.site.submit(false, SHARED_BYTES);
+        self.site.submit_held_job(SHARED_BYTES);
+        self.site.run_job(SHARED_BYTES);
         self.checkpoint();
     }
 
@@ -149,13 +175,26 @@ impl Schedule {
         });
     }
 
-    /// The trainer's attempt, once it is above a number, and the step from which it resumed.
-    fn began(&self, above: u32) -> (u32, u32) {
+    /// Waits until the trainer has started an attempt with a number above `after_attempt`.
+    fn began(&self, after_attempt: u32) -> TrainerStart {
         await_some("a later attempt of the trainer", || {
             let text = fs::read_to_string(self.at.join("began")).ok()?;
             let (attempt, step) = text.strip_suffix('\n')?.split_once(' ')?;
-            Some((attempt.parse().ok()?, step.parse().ok()?)).filter(|began| began.0 > above)
+            let attempt = attempt.parse().ok()?;
+            let resume_step = step.parse().ok()?;
+            (attempt > after_attempt).then_some(TrainerStart { attempt, resume_step })
         })
+    }
+
+    fn current_trainer_attempt(&self) -> u32 {
+        // Attempts are numbered from 1.
+        self.began(0).attempt
+    }
+
+    /// Checks that the trainer's next attempt resumes from the last acknowledged checkpoint.
+    fn assert_trainer_resumes_after(&self, attempt: u32) {
+        let resume_step = self.began(attempt).resume_step;
+        assert_eq!(resume_step, self.saved, "the trainer resumes from its checkpoint");
     }
 
     fn add(&mut self) {
@@ -169,34 +208,37 @@ impl Schedule {
             self.add();
         }
         await_true("all coordinators vote", || {
-            let members = self.site.status().and_then(|it| it["members"].as_array().cloned());
-            members.is_some_and(|all| all.iter().all(|member| member["role"] != "Learner"))
+            let members =
+                self.site.status().and_then(|status| status["members"].as_array().cloned());
+            members.is_some_and(|members| members.iter().all(|member| member["role"] != "Learner"))
         });
     }
 
-    /// Removes a coordinator without --force, which must lose nothing.
+    /// Removes a coordinator without `--force`, so no data may be lost.
     fn remove(&mut self, id: u64) {
-        let removed = await_some("the cluster can remove a coordinator", || {
+        let removal = await_some("the cluster can remove a coordinator", || {
             // On an overloaded machine, a remaining voter may miss its heartbeats.
-            let ran = self.site.remove(id, &[]);
-            (ran.code != 69 && !ran.err.contains("not a quorum")).then_some(ran)
+            let result = self.site.remove(id, &[]);
+            let should_retry =
+                result.code == exit_code::UNREACHABLE || result.err.contains("not a quorum");
+            (!should_retry).then_some(result)
         });
-        assert_eq!(removed.code, 0, "{removed}");
+        assert_eq!(removal.code, 0, "{removal}");
         self.site.reset(id);
     }
 
     fn replace(&mut self) {
-        let old = self.any_coordinator();
+        let old_id = self.any_coordinator();
         self.add();
-        self.remove(old);
+        self.remove(old_id);
         self.grow();
     }
 
     fn replace_dead(&mut self) {
-        let old = self.victim();
-        self.site.kill(old);
+        let old_id = self.victim();
+        self.site.kill(old_id);
         self.add();
-        self.remove(old);
+        self.remove(old_id);
         self.grow();
     }
 
@@ -212,18 +254,23 @@ impl Schedule {
         self.grow();
     }
 
-    /// The one case in which data is lost: a command must say so.
+    /// Damages the only copy of a job's code. This is the one case in which data is lost, so the
+    /// backup and the cluster status must report it.
     fn lose_the_only_copy(&mut self) {
-        let id = self.site.submit(true, SHARED_BYTES);
+        let job_id = self.site.submit_held_job(SHARED_BYTES);
         let job = self.site.jobs.pop().unwrap();
-        let only = self.any_coordinator();
-        corrupt_text(&self.site.coordinators[&only].packs("packs"), &job.text);
-        let file = self.site.cluster.home.path("incomplete").display().to_string();
-        let refused = self.site.yard(&["cluster", "snapshot", "save", &file]).exits(1);
-        refused.says(&[&format!("code of job {id}")]);
+        let coordinator_id = self.any_coordinator();
+        corrupt_text(&self.site.coordinators[&coordinator_id].packs("packs"), &job.text);
+        let backup = self.site.cluster.home.path("incomplete").display().to_string();
+        let refusal =
+            self.site.yard(&["cluster", "snapshot", "save", &backup]).exits(exit_code::REJECTED);
+        refusal.says(&[&format!("code of job {job_id}")]);
         let status = self.site.cluster.json(&["cluster", "status"]);
-        assert_eq!(status["replication"]["kinds"]["code"]["lost"]["job_ids"][0], id, "{status}");
-        self.site.yard(&["cancel", &id.to_string()]).ok();
+        assert_eq!(
+            status["replication"]["kinds"]["code"]["lost"]["job_ids"][0], job_id,
+            "{status}"
+        );
+        self.site.yard(&["cancel", &job_id.to_string()]).ok();
     }
 
     fn outage(&mut self) {
@@ -244,11 +291,13 @@ impl Schedule {
             files_in(&coordinator.directory.join("attempts")),
         ]
         .concat();
-        files.retain(|file| file.metadata().is_ok_and(|it| it.is_file() && it.len() > 0));
+        files.retain(|file| {
+            file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
+        });
         let file = self.chance.of(&files).unwrap();
-        let random = self.chance.next() as usize;
+        let random_offset = self.chance.next() as usize;
         println!("    {}", file.display());
-        assert!(corrupt(&file, |bytes| Some(random % bytes.len())));
+        assert!(corrupt(&file, |bytes| Some(random_offset % bytes.len())));
         self.damaged = Some(id);
         if self.chance.within(0, 2) == 0 {
             self.site.kill(id);
@@ -259,20 +308,23 @@ impl Schedule {
     fn restore(&mut self) {
         self.site.await_replicated();
         self.backups += 1;
-        let path = |name: &str| self.site.cluster.home.path(name).display().to_string();
-        let backup = path(&format!("backup-{}", self.backups));
-        let passphrase = path("passphrase");
-        let _ = fs::remove_file(&passphrase);
-        let text = b"correct horse battery staple\n";
-        yard_runtime::files::write_durably(passphrase.as_ref(), text, 0o600).unwrap();
-        let with_keys = [backup.as_str(), "--passphrase-file", &passphrase];
-        self.site.yard(&[&["cluster", "snapshot", "save", "--keys"], &with_keys[..]].concat()).ok();
-        // The backup does not know this checkpoint, and the one that it knows is deleted.
+        let home_path = |name: &str| self.site.cluster.home.path(name).display().to_string();
+        let backup_file = home_path(&format!("backup-{}", self.backups));
+        let passphrase_file = home_path("passphrase");
+        let _ = fs::remove_file(&passphrase_file);
+        let passphrase = b"correct horse battery staple\n";
+        yard_runtime::files::write_durably(passphrase_file.as_ref(), passphrase, 0o600).unwrap();
+        let backup_args = [backup_file.as_str(), "--passphrase-file", &passphrase_file];
+        self.site
+            .yard(&[&["cluster", "snapshot", "save", "--keys"], &backup_args[..]].concat())
+            .ok();
+        // This checkpoint is newer than the backup, and the trainer deletes the one that the backup
+        // refers to.
         self.checkpoint();
-        let (attempt, _) = self.began(0);
-        let at = self.any_coordinator();
-        self.site.restore(at, &with_keys);
-        assert_eq!(self.began(attempt).1, self.saved, "the trainer resumes from its checkpoint");
+        let attempt = self.current_trainer_attempt();
+        let coordinator_id = self.any_coordinator();
+        self.site.restore(coordinator_id, &backup_args);
+        self.assert_trainer_resumes_after(attempt);
         self.grow();
     }
 }
