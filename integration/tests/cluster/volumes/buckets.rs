@@ -10,37 +10,50 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 const MOCK: &str = include_str!("mock_s3.py");
-/// The password of the proxy.
 const PASSWORD: &str = "sesame";
 
-/// A node with the volume `data`, whose server has the valid key `OLD`.
+/// A mock S3 server, and a one-node cluster whose volume `data` is a bucket on it. Initially, the
+/// server accepts only the access key `OLD`.
 struct Bucket {
     hosts: Hosts,
+    /// The mock server's state: its valid keys, objects, request log and fault switches, as files.
     state: PathBuf,
     server: Child,
 }
 
+/// How a job mounts the volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    ReadOnly,
+    ReadWrite,
+}
+
 impl Bucket {
+    /// `client` is the FUSE program that mounts the bucket: `rclone` or `s3fs`.
     fn start(client: &str) -> Bucket {
         let address = Network::address(USER);
         let settings = format!("[volumes]\nproxy = 'http://ann:{PASSWORD}@{address}:3128'\n");
         let hosts = Hosts::start_with(1, &settings);
-        let state = hosts.home.path("s3");
-        for part in ["keys", "objects"] {
-            fs::create_dir_all(state.join(part)).expect("a directory can be created");
+        let state_dir = hosts.home.path("s3");
+        for subdirectory in ["keys", "objects"] {
+            fs::create_dir_all(state_dir.join(subdirectory)).expect("a directory can be created");
         }
         let mut command = Command::new("python3");
-        let server = command.args(["-c", MOCK, &address]).arg(&state).spawn();
-        let bucket = Bucket { hosts, state, server: server.expect("Python is installed") };
+        let server = command.args(["-c", MOCK, &address]).arg(&state_dir).spawn();
+        let bucket =
+            Bucket { hosts, state: state_dir, server: server.expect("Python is installed") };
         await_true("the server listens", || bucket.state.join("requests").exists());
         bucket.put("keys/OLD", "");
         bucket.put("objects/set%one", "one\n");
         bucket.hosts.yard(&["secret", "set", "key"]).input("OLD:x").ok();
         // Only the proxy knows this host.
         let endpoint = "endpoint=http://bucket.test";
-        let client = format!("client={client}");
-        let create = ["mount", "create", "data", "s3", "sets", "--secret", "key"];
-        bucket.hosts.yard(&[&create[..], &["-O", endpoint, "-O", &client]].concat()).ok();
+        let client_option = format!("client={client}");
+        let create_args = ["mount", "create", "data", "s3", "sets", "--secret", "key"];
+        bucket
+            .hosts
+            .yard(&[&create_args[..], &["-O", endpoint, "-O", &client_option]].concat())
+            .ok();
         bucket
     }
 
@@ -48,42 +61,46 @@ impl Bucket {
         fs::write(self.state.join(name), text).expect("a file can be written");
     }
 
-    /// How often the log of requests contains this text.
+    /// Counts the occurrences of `text` in the server's request log.
     fn requests(&self, text: &str) -> usize {
         let log = fs::read_to_string(self.state.join("requests")).expect("the server created it");
         log.matches(text).count()
     }
 
     /// Submits a job that runs `before` in the volume, waits at a gate, and then runs `after`.
-    fn submit(&self, name: &str, read_only: bool, (before, after): (&str, &str)) -> (String, Gate) {
+    /// Returns its id and the gate, once the job has reached the gate.
+    fn submit(&self, name: &str, access: Access, before: &str, after: &str) -> (String, Gate) {
+        let read_only = access == Access::ReadOnly;
         let gate = Gate::at(&self.hosts.home, name);
-        let job = format!(
+        let job_file = format!(
             "resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n\
              mounts: [{{name: data, path: data, read_only: {read_only}}}]\n\
              command: |\n  cd $YARD_JOB_MOUNT_ROOT/data\n  {before}\n  ({})\n  {after}\n",
             gate.script()
         );
-        fs::write(self.hosts.home.work().join("job.yaml"), job).expect("a file can be written");
+        fs::write(self.hosts.home.work().join("job.yaml"), job_file)
+            .expect("a file can be written");
         let id = self.hosts.yard(&["submit", "job.yaml"]).ok().out.trim().to_string();
         gate.starts(0, 1);
         (id, gate)
     }
 
+    /// Returns a job's logs, and checks that they do not reveal the proxy's password.
     fn logs(&self, job: &str) -> String {
-        let ran = self.hosts.yard(&["logs", job]).ok();
-        let logs = format!("{}{}", ran.out, ran.err);
+        let result = self.hosts.yard(&["logs", job]).ok();
+        let logs = format!("{}{}", result.out, result.err);
         assert!(!logs.contains(PASSWORD), "{logs}");
         logs
     }
 
     fn await_log(&self, job: &str, text: &str) {
         await_true(&format!("the logs of job {job} contain {text:?}"), || {
-            let is_there = self.logs(job).contains(text);
-            if !is_there {
-                // Keys are refreshed every 10 seconds, and each poll starts a process.
+            let is_logged = self.logs(job).contains(text);
+            if !is_logged {
+                // Poll slowly: keys are refreshed every 10 seconds, and each poll starts a process.
                 std::thread::sleep(std::time::Duration::from_secs(1));
             }
-            is_there
+            is_logged
         });
     }
 
@@ -103,40 +120,45 @@ impl Drop for Bucket {
 fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let bucket = Bucket::start("rclone");
     let hosts = &bucket.hosts;
+    // The server answers one request with 503 for each line of this file.
     bucket.put("throttle", &"slow\n".repeat(8));
-    let (reader, reading) = bucket.submit("reader", true, ("cat set/one", "cat set/one"));
-    let (writer, writing) = bucket.submit("writer", false, ("", "echo new > set/after"));
+    let (reader_job, reader_gate) =
+        bucket.submit("reader", Access::ReadOnly, "cat set/one", "cat set/one");
+    let (writer_job, writer_gate) =
+        bucket.submit("writer", Access::ReadWrite, "", "echo new > set/after");
     assert_eq!(bucket.requests(" 503 "), 8);
     let clients = started_with(Path::new(&super::place(hosts, 1)));
-    assert!(clients.len() >= 2 && clients.iter().all(|one| !one.words().contains(PASSWORD)));
+    assert!(clients.len() >= 2 && clients.iter().all(|client| !client.words().contains(PASSWORD)));
 
     // The server does not know the new key yet.
-    let rotated = hosts.yard(&["secret", "set", "key"]).input("NEW:y").ok();
-    rotated.says(&[&format!("mounted by job {reader}, job {writer}"), "yard requeue"]);
-    bucket.await_log(&writer, "the server does not recognize the key");
+    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").ok();
+    rotation.says(&[&format!("mounted by job {reader_job}, job {writer_job}"), "yard requeue"]);
+    bucket.await_log(&writer_job, "the server does not recognize the key");
     bucket.put("keys/NEW", "");
-    for job in [&reader, &writer] {
+    for job in [&reader_job, &writer_job] {
         bucket.await_log(job, "the mount uses the new key");
     }
     bucket.revoke_old_key();
-    // The listings are older than the cache time of a writable mount, and probes have run.
-    reading.open(0);
-    hosts.yard(&["wait", &reader]).ok();
+    // By now, the listings are older than the cache time of a writable mount, and the node has
+    // probed the mount. Even so, each directory must have been listed only once.
+    reader_gate.open(0);
+    hosts.yard(&["wait", &reader_job]).ok();
     assert_eq!((bucket.requests("prefix=\n"), bucket.requests("prefix=set%2F")), (1, 1));
-    writing.open(0);
-    hosts.yard(&["wait", &writer]).ok();
+    writer_gate.open(0);
+    hosts.yard(&["wait", &writer_job]).ok();
     assert_eq!(fs::read_to_string(bucket.state.join("objects/set%after")).unwrap(), "new\n");
-    assert!(!bucket.logs(&writer).contains("may be lost"));
+    assert!(!bucket.logs(&writer_job).contains("may be lost"));
 
-    // Only some builds of rclone fail here.
-    let copy = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\n\
+    // `shutil.copy2` lists extended attributes. Only some builds of rclone fail that with an I/O
+    // error, and only then do the logs get a note about it.
+    let xattr_job_file = "resources: {cpus: 0.1, memory: 64MiB}\nretry: none\n\
                 mounts: [{name: data, path: data, read_only: true}]\ncommand: |\n  \
                 cd $YARD_JOB_MOUNT_ROOT; python3 -c 'import os; os.listxattr(\"data/set/one\")'\n";
-    let ran = hosts.run(copy).run();
-    let logs = format!("{}{}", ran.err, bucket.logs("last"));
+    let result = hosts.run(xattr_job_file).run();
+    let logs = format!("{}{}", result.err, bucket.logs("last"));
     assert!(logs.contains("OSError"), "{logs}");
     if logs.contains("Input/output error") {
-        // The failure is reported before the note is written.
+        // Poll for the note, because the job's failure is reported before it is written.
         bucket.await_log("last", "shutil.copy2")
     } else {
         assert!(!logs.contains("shutil.copy2"), "{logs}")
@@ -149,7 +171,8 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
 fn why_reports_that_an_attempt_waits_for_an_upload() {
     let bucket = Bucket::start("rclone");
     let hosts = &bucket.hosts;
-    let (job, gate) = bucket.submit("job", false, ("", "echo new > after"));
+    let (job, gate) = bucket.submit("job", Access::ReadWrite, "", "echo new > after");
+    // The server refuses uploads while this file exists.
     bucket.put("full", "");
     let why = || hosts.yard(&["why", &job]).ok().out;
     assert!(!why().contains("have exited"));
@@ -165,15 +188,17 @@ fn why_reports_that_an_attempt_waits_for_an_upload() {
 fn s3fs_outlasts_throttling_and_reports_the_writes_that_a_revoked_key_loses() {
     let bucket = Bucket::start("s3fs");
     let hosts = &bucket.hosts;
-    let throttle = bucket.state.join("throttle");
-    let read = format!("exec 3< set/one; yes | head -3 > {}; cat <&3", throttle.display());
-    let (job, gate) = bucket.submit("job", false, (&read, "echo new > after; true"));
+    let throttle_file = bucket.state.join("throttle");
+    let throttled_read =
+        format!("exec 3< set/one; yes | head -3 > {}; cat <&3", throttle_file.display());
+    let (job, gate) =
+        bucket.submit("job", Access::ReadWrite, &throttled_read, "echo new > after; true");
     assert_eq!(bucket.requests(" 503 "), 3);
     bucket.await_log(&job, "one\n");
 
     bucket.put("keys/NEW", "");
-    let rotated = hosts.yard(&["secret", "set", "key"]).input("NEW:y").ok();
-    rotated.says(&[&format!("mounted by job {job}"), "keep the old key"]);
+    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").ok();
+    rotation.says(&[&format!("mounted by job {job}"), "keep the old key"]);
     bucket.await_log(&job, "still uses its previous key: s3fs cannot reload it");
     await_true("`yard why` reports the old key", || {
         hosts.yard(&["why", &job]).ok().out.contains("still uses its previous key on n1")

@@ -1,5 +1,5 @@
-//! A secret that a volume and a job use, and whose value the test knows: nothing shows it but what
-//! is meant to.
+//! Secrets do not leak: a volume and a job use a secret whose value the test knows, and the test
+//! searches for that value everywhere.
 
 use crate::secrets::{hex, hits};
 use crate::world::gate::Gate;
@@ -11,14 +11,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::paths::Paths;
 
-/// Where a node keeps in memory what is told in confidence: of its volumes, and of its jobs.
+/// The directories in which the node may keep secrets in memory. The first is for volumes, and the
+/// others are for jobs.
 fn memory(cluster: &Cluster) -> [PathBuf; 3] {
-    let volumes = Paths::new(cluster.dev("n1")).volumes();
-    let of_volumes = volumes.parent().expect("it has one").to_path_buf();
-    let own = of_volumes.file_name().expect("it has one").to_string_lossy().into_owned();
-    // Where /run is no memory, /dev/shm is.
-    let of_jobs = |place| Path::new(place).join(format!("yard-secrets-{own}"));
-    [of_volumes, of_jobs("/run"), of_jobs("/dev/shm")]
+    let mounts_dir = Paths::new(cluster.dev("n1")).volumes();
+    let volume_secrets_dir = mounts_dir.parent().expect("the directory has a parent").to_path_buf();
+    let node_dir_name = volume_secrets_dir
+        .file_name()
+        .expect("the directory has a name")
+        .to_string_lossy()
+        .into_owned();
+    // The node uses /dev/shm if /run is not a tmpfs.
+    let job_secrets_dir = |parent| Path::new(parent).join(format!("yard-secrets-{node_dir_name}"));
+    [volume_secrets_dir, job_secrets_dir("/run"), job_secrets_dir("/dev/shm")]
 }
 
 #[test]
@@ -26,33 +31,33 @@ fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
     let cluster = Cluster::start(1);
     let server = SshServer::start(&cluster);
     let share = cluster.home.path("share");
-    fs::create_dir(&share).expect("a folder can be made");
+    fs::create_dir(&share).expect("a directory can be created");
     server.volume(&cluster, "share", &share, &[]);
     let key = server.take_key();
-    // Lines of its secret part: the others are much the same in every key.
-    let lines: Vec<String> = key.lines().skip(3).take(2).map(str::to_string).collect();
-    assert!(lines.len() == 2 && lines.iter().all(|line| line.len() > 60));
-    let in_hex = lines.iter().map(|line| hex(line.as_bytes()));
-    let texts: Vec<String> = lines.iter().cloned().chain(in_hex).collect();
-    let shows = |text: &str| texts.iter().any(|one| text.contains(one));
+    // Take two lines from the private part of the key: the first lines are similar in all keys.
+    let key_lines: Vec<String> = key.lines().skip(3).take(2).map(str::to_string).collect();
+    assert!(key_lines.len() == 2 && key_lines.iter().all(|line| line.len() > 60));
+    let hex_lines = key_lines.iter().map(|line| hex(line.as_bytes()));
+    let secret_texts: Vec<String> = key_lines.iter().cloned().chain(hex_lines).collect();
+    let reveals_secret = |text: &str| secret_texts.iter().any(|secret| text.contains(secret));
 
     let gate = Gate::new(&cluster, "held");
     let script: String = gate.script().lines().map(|line| format!("  {line}\n")).collect();
-    let job = format!(
+    let job_file = format!(
         "mounts: [{{name: share, path: share}}]\n\
          secrets: {{KEY: ssh-key, TOKEN: {{secret: ssh-key, as: env}}}}\ncommand: |\n  \
          printf %s \"$TOKEN\" | cmp - \"$KEY\" || exit 1\n  \
          cp /dev/null \"$YARD_JOB_MOUNT_ROOT/share/began\"\n{script}"
     );
-    fs::write(cluster.home.work().join("held.yaml"), job).expect("a file can be written");
+    fs::write(cluster.home.work().join("held.yaml"), job_file).expect("a file can be written");
     let job = cluster.submit(&["held.yaml"]);
     let rank = gate.only_process(0);
-    assert!(share.join("began").exists(), "it has both");
+    assert!(share.join("began").exists(), "the job has its secret and its volume");
 
-    let saved = cluster.home.path("backup").display().to_string();
-    cluster.yard(&["cluster", "snapshot", "save", &saved]).ok();
+    let backup = cluster.home.path("backup").display().to_string();
+    cluster.yard(&["cluster", "snapshot", "save", &backup]).ok();
     let id = job.to_string();
-    let answers: [&[&str]; 9] = [
+    let commands: [&[&str]; 9] = [
         &["show", &id],
         &["why", &id],
         &["logs", &id],
@@ -61,36 +66,42 @@ fn what_a_volume_and_a_job_use_is_in_no_list_log_answer_file_or_backup() {
         &["node", "show", "n1"],
         &["mount", "show", "share"],
         &["secret", "ls"],
-        &["cluster", "snapshot", "show", &saved],
+        &["cluster", "snapshot", "show", &backup],
     ];
-    for words in answers {
+    for args in commands {
         for format in [&[][..], &["-o", "json"]] {
-            let answer = cluster.yard(&[words, format].concat()).run();
-            assert!(!shows(&answer.out) && !shows(&answer.err), "{answer}");
+            let result = cluster.yard(&[args, format].concat()).run();
+            assert!(!reveals_secret(&result.out) && !reveals_secret(&result.err), "{result}");
         }
     }
-    let memory = memory(&cluster);
-    let places = [cluster.home.path(""), memory[0].clone()];
-    let others = places.iter().flat_map(|place| started_with(place));
-    // What the rank starts is a copy of it for a moment.
-    let is_of_rank = |one: &Process| *one == rank || one.parent() == Some(rank);
-    for process in others.filter(|one| !is_of_rank(one)) {
-        let variables = fs::read(format!("/proc/{}/environ", process.pid)).unwrap_or_default();
-        let told = process.words() + &String::from_utf8_lossy(&variables);
-        assert!(!shows(&told), "{}", process.words());
+    let secret_dirs = memory(&cluster);
+    let [volume_secrets_dir, ..] = &secret_dirs;
+    let cluster_dirs = [cluster.home.path(""), volume_secrets_dir.clone()];
+    let processes = cluster_dirs.iter().flat_map(|directory| started_with(directory));
+    // The rank has the secret in its environment, and so does a child that it has just forked.
+    let belongs_to_rank = |process: &Process| *process == rank || process.parent() == Some(rank);
+    for process in processes.filter(|process| !belongs_to_rank(process)) {
+        let environment = fs::read(format!("/proc/{}/environ", process.pid)).unwrap_or_default();
+        let args_and_environment = process.words() + &String::from_utf8_lossy(&environment);
+        assert!(!reveals_secret(&args_and_environment), "{}", process.words());
     }
-    // What clients and the job read is in memory, for them alone.
-    let open: Vec<String> = memory.iter().flat_map(|place| hits(place, &texts)).collect();
-    assert!(open.len() >= 2, "the search finds nothing where it is: {open:?}");
-    for path in &open {
+    // The files that the mount client and the job read are in memory, and only their owner can read
+    // them.
+    let files_with_secret: Vec<String> =
+        secret_dirs.iter().flat_map(|directory| hits(directory, &secret_texts)).collect();
+    assert!(
+        files_with_secret.len() >= 2,
+        "the search missed the expected files: {files_with_secret:?}"
+    );
+    for path in &files_with_secret {
         let mode = fs::metadata(path).expect("it was read").permissions().mode();
-        assert_eq!(mode & 0o077, 0, "{path} is for more than one user");
+        assert_eq!(mode & 0o077, 0, "{path} is accessible to other users");
     }
-    assert_eq!(hits(&cluster.home.path(""), &texts), Vec::<String>::new());
+    assert_eq!(hits(&cluster.home.path(""), &secret_texts), Vec::<String>::new());
 
     gate.open(0);
     assert_eq!(cluster.wait(job), 0);
-    for place in &memory {
-        await_true(&format!("{} is gone", place.display()), || !place.exists());
+    for directory in &secret_dirs {
+        await_true(&format!("{} is gone", directory.display()), || !directory.exists());
     }
 }

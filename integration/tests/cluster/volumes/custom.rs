@@ -1,12 +1,14 @@
-//! Volumes that a program of the node mounts, and what is told of a job before it runs.
+//! Custom volumes, which a program on the node mounts, and the warnings about volumes that a user
+//! gets at submission.
 
 use super::nothing_is_left;
+use crate::exit_code;
 use crate::multi_host::hosts::Hosts;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-/// Mounts a tmpfs that lists the settings it received. The list is complete before the mount
-/// appears, because jobs start as soon as it does.
+/// Mounts a tmpfs whose file `told` lists the settings that the program received. The list is
+/// complete before the mount appears, because jobs start as soon as it does.
 const PROGRAM: &str = r#"#!/bin/sh
 [ "$YARD_VOLUME_SOURCE" != slow ] || sleep 15
 [ "$YARD_VOLUME_SOURCE" != broken ] || { echo "no such thing: $YARD_VOLUME_SOURCE" >&2; exit 1; }
@@ -19,62 +21,73 @@ mount --bind "$staged" "$1" && umount "$staged"
 
 #[test]
 fn a_program_of_the_node_mounts_what_an_operator_describes() {
-    let folder = tempfile::tempdir().expect("a folder can be made");
-    let program = folder.path().join("mount-memory");
+    let temp_dir = tempfile::tempdir().expect("a directory can be created");
+    let program = temp_dir.path().join("mount-memory");
     fs::write(&program, PROGRAM).expect("a file can be written");
-    fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("it is ours");
+    fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("the test owns the file");
     let settings = format!("volume_programs = [\"memory={}\"]\n", program.display());
     let hosts = Hosts::start_with(1, &settings);
     hosts.yard(&["secret", "set", "key"]).input("open sesame").ok();
-    let create = |name: &str, source: &str, program: &str| {
-        let program = format!("program={program}");
-        let words = ["mount", "create", name, "custom", source, "--secret", "key", "-O", &program];
-        hosts.yard(&[&words[..], &["-O", "cache=a b"]].concat()).ok();
+    let create_volume = |name: &str, source: &str, program: &str| {
+        let program_option = format!("program={program}");
+        let args =
+            ["mount", "create", name, "custom", source, "--secret", "key", "-O", &program_option];
+        hosts.yard(&[&args[..], &["-O", "cache=a b"]].concat()).ok();
     };
-    create("data", "some://where", "memory");
-    create("broken", "broken", "memory");
-    create("other", "x", "juicefs");
-    let job =
-        |rest: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{rest}\n");
-    let read =
+    create_volume("data", "some://where", "memory");
+    create_volume("broken", "broken", "memory");
+    create_volume("other", "x", "juicefs");
+    let job_file =
+        |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
+    let reader_fields =
         "command: cat \"$YARD_JOB_MOUNT_ROOT/data/told\"\nmounts: [{name: data, path: data}]";
-    let ran = hosts.run(&job(read)).ok();
+    let result = hosts.run(&job_file(reader_fields)).ok();
     assert_eq!(
-        ran.out,
+        result.out,
         "YARD_VOLUME_GID=0\nYARD_VOLUME_OPTION_cache=a b\nYARD_VOLUME_READ_ONLY=false\n\
          YARD_VOLUME_SOURCE=some://where\nYARD_VOLUME_UID=0\nopen sesame"
     );
-    let broken = "command: 'true'\nmounts: [{name: broken, path: data}]";
-    hosts.run(&job(broken)).exits(125).says(&["PrepareFailed(Mount)", "no such thing: broken"]);
+    let broken_fields = "command: 'true'\nmounts: [{name: broken, path: data}]";
+    hosts
+        .run(&job_file(broken_fields))
+        .exits(exit_code::NO_STATUS)
+        .says(&["PrepareFailed(Mount)", "no such thing: broken"]);
     nothing_is_left(&hosts, 1, &[]);
-    // A mount that takes its time is no server that hangs: the node goes on taking work.
-    create("slow", "slow", "memory");
-    let place = folder.path().join("slow");
-    fs::create_dir(&place).expect("a folder can be made");
-    let place = place.display();
-    hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{place}")]).ok();
-    let ran = hosts.run(&job(&format!("command: grep SOURCE {place}/told"))).ok();
-    assert_eq!(ran.out.trim(), "YARD_VOLUME_SOURCE=slow");
+    // A slow mount is not mistaken for a hung server: the node keeps accepting jobs.
+    create_volume("slow", "slow", "memory");
+    let mount_point = temp_dir.path().join("slow");
+    fs::create_dir(&mount_point).expect("a directory can be created");
+    let mount_point = mount_point.display();
+    hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).ok();
+    let result = hosts.run(&job_file(&format!("command: grep SOURCE {mount_point}/told"))).ok();
+    assert_eq!(result.out.trim(), "YARD_VOLUME_SOURCE=slow");
     hosts.yard(&["pool", "set", "default", "--mount="]).ok();
 
-    // What no node can mount is told at submission, with what to do.
-    let dry = |text: &str| {
+    // A volume that no node can mount is reported at submission, with the fix.
+    let dry_run = |text: &str| {
         fs::write(hosts.home.work().join("dry.yaml"), text).expect("a file can be written");
         hosts.yard(&["submit", "--dry-run", "dry.yaml"]).run()
     };
-    let told = dry(&job("command: 'true'\nmounts: [{name: other, path: data}]"));
-    told.says(&["mount.custom.juicefs", "volume_programs"]);
-    // So is what a volume cannot keep.
+    let missing_program =
+        dry_run(&job_file("command: 'true'\nmounts: [{name: other, path: data}]"));
+    missing_program.says(&["mount.custom.juicefs", "volume_programs"]);
+    // So are outputs and checkpoints on a volume that is unsuitable for them.
     hosts.yard(&["mount", "create", "fast", "tmpfs"]).ok();
-    let lost = dry(&job("command: 'true'\noutputs: {model: {path: /data/m}}\n\
-                         mounts: [{name: fast, path: /data}]"));
-    lost.says(&["outputs.model", "in memory, which is deleted with the attempt"]);
+    let storage_problem = dry_run(&job_file(
+        "command: 'true'\noutputs: {model: {path: /data/m}}\n\
+                         mounts: [{name: fast, path: /data}]",
+    ));
+    storage_problem.says(&["outputs.model", "in memory, which is deleted with the attempt"]);
     hosts.yard(&["mount", "create", "sets", "s3", "sets", "--read-only"]).ok();
-    let lost = dry(&job("command: 'true'\ncheckpoint: /data/run\n\
-                         mounts: [{name: sets, path: /data}]"));
-    lost.says(&["checkpoint.dir", "that is read-only"]);
+    let storage_problem = dry_run(&job_file(
+        "command: 'true'\ncheckpoint: /data/run\n\
+                         mounts: [{name: sets, path: /data}]",
+    ));
+    storage_problem.says(&["checkpoint.dir", "that is read-only"]);
     hosts.yard(&["mount", "create", "runs", "s3", "runs"]).ok();
-    let noted = dry(&job("command: 'true'\ncheckpoint: /data/run\n\
-                          mounts: [{name: runs, path: /data}]"));
-    noted.says(&["checkpoint.dir", "a rename copies the whole file"]);
+    let slow_rename = dry_run(&job_file(
+        "command: 'true'\ncheckpoint: /data/run\n\
+                          mounts: [{name: runs, path: /data}]",
+    ));
+    slow_rename.says(&["checkpoint.dir", "a rename copies the whole file"]);
 }

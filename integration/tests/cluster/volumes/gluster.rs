@@ -1,4 +1,4 @@
-//! A volume of a Gluster server. `scripts/test --all` installs it.
+//! GlusterFS volumes, against a real server that `scripts/test --all` installs.
 
 use super::{left, nothing_is_left, refused, work};
 use crate::multi_host::hosts::{Hosts, USER};
@@ -9,8 +9,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-/// The first process of the server's machine, which has its files in memory. It makes a volume of
-/// one brick, and fills it from a mount.
+/// Runs as PID 1 of the server's namespaces, with Gluster's state on tmpfs. It creates a volume of
+/// one brick, fills it through a mount, and then creates the file `BRICK.serves`.
 const SERVE: &str = r#"
 brick="$1" address="$2"
 set -e
@@ -32,7 +32,7 @@ touch "$brick.serves"
 wait
 "#;
 
-/// A server on the machine of the user, with the volume `sets`.
+/// A Gluster server on the user's machine, with the volume `sets`.
 struct Server {
     process: Child,
     brick: PathBuf,
@@ -47,8 +47,8 @@ impl Server {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("unshare is installed");
         let server = Server { process, brick };
-        let serves = server.brick.with_extension("serves");
-        await_true("the Gluster server has its volume", || serves.exists());
+        let ready_file = server.brick.with_extension("serves");
+        await_true("the Gluster server has its volume", || ready_file.exists());
         server
     }
 }
@@ -66,19 +66,19 @@ fn a_gluster_volume_is_read_and_written_by_two_machines() {
     tool("glusterd", &["--version"]);
     let hosts = Hosts::start(2);
     let server = Server::start(&hosts);
-    let volume = |name: &str, path: &str| {
+    let create_volume = |name: &str, path: &str| {
         let source = format!("{}:/{path}", Network::address(USER));
         hosts.yard(&["mount", "create", name, "glusterfs", &source]).ok();
     };
-    volume("data", "sets");
+    create_volume("data", "sets");
     work(&hosts);
-    for (name, content) in (0..2).flat_map(left) {
-        let found = fs::read_to_string(server.brick.join(&name)).expect("it is there");
-        assert!(found == content, "{name} has {} bytes", found.len());
+    for (name, expected) in (0..2).flat_map(left) {
+        let actual = fs::read_to_string(server.brick.join(&name)).expect("the rank wrote the file");
+        assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
-    volume("gone", "none");
+    create_volume("gone", "none");
     assert!(refused(&hosts, "gone", "Setup").contains("the server has no such volume"));
-    volume("below", "sets/none");
+    create_volume("below", "sets/none");
     assert!(refused(&hosts, "below", "Setup").contains("the volume has no such directory"));
     drop(server);
     assert!(refused(&hosts, "data", "Mount").contains("no Gluster server responds"));

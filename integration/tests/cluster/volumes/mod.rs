@@ -1,5 +1,6 @@
-//! Volumes of each kind whose client runs here, against a real server: two machines read and write,
-//! and nothing is left mounted. NFS and SMB are in the virtual machine.
+//! Volumes of each kind that can be mounted on the test machine, against real servers: two nodes
+//! read and write, and nothing stays mounted afterwards. The tests in `tests/vm/` cover NFS and
+//! SMB.
 
 mod buckets;
 mod canary;
@@ -18,84 +19,96 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use yard_runtime::digest::Sha256;
 
-/// Runs on two machines: each rank does with files of its own what the kind promises.
+/// The script for both ranks of a two-node job. It exercises the file operations that every kind of
+/// volume must support.
 const WORK: &str = include_str!("../../shared/volume_work.sh");
 
-/// What a rank leaves, by name and content.
+/// The files that a rank of [`WORKLOAD_SCRIPT`] writes, as pairs of path and content.
 fn left(rank: u8) -> [(String, String); 2] {
-    let name = |end: &str| format!("r{rank}.{end}");
-    [(name("out"), "oXetwo".into()), (name("d/deep/large"), "x".repeat(3_000_000))]
+    let rank_path = |suffix: &str| format!("r{rank}.{suffix}");
+    [(rank_path("out"), "oXetwo".into()), (rank_path("d/deep/large"), "x".repeat(3_000_000))]
 }
 
-/// Runs [`WORK`] with a volume that is called `data`. What `yard mount show` says of it is true.
+/// Runs [`WORKLOAD_SCRIPT`] on the volume `data`. Also checks the visibility delay and the locking
+/// that `yard mount show` promises for that volume.
 fn work(hosts: &Hosts) {
-    // An account that is not root: what it may do is what counts.
+    // Run as an unprivileged account, because root would bypass the volume's permissions.
     let users = hosts.yard(&["user", "ls", "-o", "json"]).ok().json();
-    let user = users["items"][0]["name"].as_str().expect("it has a name").to_string();
+    let user = users["items"][0]["name"].as_str().expect("the user has a name").to_string();
     hosts.yard(&["user", "set", &user, "--unix", "nobody"]).ok();
-    let set_mode = |at: &Path, mode| {
-        fs::set_permissions(at, Permissions::from_mode(mode)).expect("it is ours");
+    let set_mode = |path: &Path, mode| {
+        fs::set_permissions(path, Permissions::from_mode(mode)).expect("the test owns the path");
     };
-    for part in ["", "n1", "n2"] {
-        set_mode(&hosts.home.path(part), 0o711);
+    for subdirectory in ["", "n1", "n2"] {
+        set_mode(&hosts.home.path(subdirectory), 0o711);
     }
     let script = hosts.home.path("volume_work.sh");
-    let meet = hosts.home.path("meet");
+    let rendezvous_dir = hosts.home.path("meet");
     fs::write(&script, WORK).expect("a file can be written");
-    fs::create_dir_all(&meet).expect("a folder can be made");
-    set_mode(&meet, 0o1777);
-    let job = format!(
+    fs::create_dir_all(&rendezvous_dir).expect("a directory can be created");
+    set_mode(&rendezvous_dir, 0o1777);
+    let job_file = format!(
         "nodes: 2\nresources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\nworkdir: /\n\
          mounts: [{{name: data, path: data}}]\nenv: {{MEET: '{}'}}\n\
          command: bash {} \"$YARD_RANK\"\n",
-        meet.display(),
+        rendezvous_dir.display(),
         script.display()
     );
-    let ran = hosts.run(&job).ok();
-    let can = hosts.yard(&["mount", "show", "data", "-o", "json"]).ok().json()["can"].clone();
-    let seen = ran.out.lines().find_map(|line| line.split_once("seen after ")?.1.parse().ok());
-    let seen: u64 = seen.unwrap_or_else(|| panic!("the second rank says nothing: {ran}"));
-    // The promise excludes the transfer, which is slow on a busy machine. The slack is still far
-    // below the clients' default cache times, which are minutes.
-    let within = can["seen_by_other_nodes_within_s"].as_u64().expect("each kind says it") + 40;
-    assert!(seen <= within, "seen after {seen} s, and not {within}");
-    let locks = if can["lock_between_nodes"] == true { "all nodes" } else { "one node" };
-    assert!(ran.out.contains(&format!("locks of {locks}")), "{ran}");
+    let result = hosts.run(&job_file).ok();
+    let guarantees =
+        hosts.yard(&["mount", "show", "data", "-o", "json"]).ok().json()["can"].clone();
+    let delay_s = result.out.lines().find_map(|line| {
+        let (_, seconds) = line.split_once("seen after ")?;
+        seconds.parse().ok()
+    });
+    let delay_s: u64 = delay_s.unwrap_or_else(|| panic!("rank 1 printed no delay: {result}"));
+    // The promised delay excludes the transfer, which is slow on a busy machine. The slack is still
+    // far below the mount clients' default cache times, which are minutes.
+    let slack_s = 40;
+    let promised_delay_s =
+        guarantees["seen_by_other_nodes_within_s"].as_u64().expect("every kind has this field");
+    let delay_max_s = promised_delay_s + slack_s;
+    assert!(delay_s <= delay_max_s, "visible after {delay_s} s, not within {delay_max_s} s");
+    let lock_scope =
+        if guarantees["lock_between_nodes"] == true { "all nodes" } else { "one node" };
+    assert!(result.out.contains(&format!("locks of {lock_scope}")), "{result}");
 }
 
-/// What a job says that cannot have its volume. With the step `Setup` the volume is to blame, and
-/// no other node is tried.
+/// Runs a job whose volume cannot be mounted, checks that it fails in the prepare step `step`, and
+/// returns the error text. The step `Setup` means that the volume is misconfigured, so the job is
+/// not retried on another node.
 fn refused(hosts: &Hosts, volume: &str, step: &str) -> String {
-    let retry = if step == "Setup" { "" } else { "retry: none\n" };
-    let job = format!(
-        "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry}\
+    let retry_field = if step == "Setup" { "" } else { "retry: none\n" };
+    let job_file = format!(
+        "resources: {{cpus: 0.1, memory: 64MiB}}\ncommand: echo ran\n{retry_field}\
          mounts: [{{name: {volume}, path: data}}]\n"
     );
-    let ran = hosts.run(&job).run();
-    assert!(ran.code != 0 && !ran.out.contains("ran"), "{ran}");
-    assert!(ran.err.contains(&format!("PrepareFailed({step})")), "{ran}");
-    ran.err
+    let result = hosts.run(&job_file).run();
+    assert!(result.code != 0 && !result.out.contains("ran"), "{result}");
+    assert!(result.err.contains(&format!("PrepareFailed({step})")), "{result}");
+    result.err
 }
 
-/// Where a machine mounts its volumes. Others of this name are those of whoever else has an agent
-/// here.
-fn place(hosts: &Hosts, number: u8) -> String {
+/// The directory in which a node mounts its volumes. Its name includes a hash of the agent's data
+/// directory, because several agents share this machine's `/run`.
+fn place(hosts: &Hosts, node_number: u8) -> String {
     let mut hash = Sha256::default();
-    hash.update(hosts.home.path(&format!("n{number}/agent")).as_os_str().as_bytes());
-    let own: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("/run/yard/{own}/volumes")
+    hash.update(hosts.home.path(&format!("n{node_number}/agent")).as_os_str().as_bytes());
+    let hash_hex: String = hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("/run/yard/{hash_hex}/volumes")
 }
 
-/// Waits until no mount, cache or client is left. An agent unmounts after the job has finished.
-fn nothing_is_left(hosts: &Hosts, machines: u8, clients: &[&str]) {
-    for number in 1..=machines {
-        let table = format!("/proc/{}/mountinfo", hosts.agent(number).pid);
-        let place = place(hosts, number);
-        await_true(&format!("n{number} has unmounted {place}"), || {
-            !fs::read_to_string(&table).expect("the agent runs").contains(&place)
+/// Waits until no node has a mount or a cache left, and none of the `clients` (mount programs) is
+/// running. An agent unmounts only after the job has finished.
+fn nothing_is_left(hosts: &Hosts, node_count: u8, clients: &[&str]) {
+    for node_number in 1..=node_count {
+        let mountinfo_path = format!("/proc/{}/mountinfo", hosts.agent(node_number).pid);
+        let directory = place(hosts, node_number);
+        await_true(&format!("n{node_number} has unmounted {directory}"), || {
+            !fs::read_to_string(&mountinfo_path).expect("the agent runs").contains(&directory)
         });
-        let caches = hosts.home.path(&format!("n{number}/agent/volumes"));
-        assert_eq!(fs::read_dir(caches).into_iter().flatten().count(), 0, "n{number}");
+        let cache_dir = hosts.home.path(&format!("n{node_number}/agent/volumes"));
+        assert_eq!(fs::read_dir(cache_dir).into_iter().flatten().count(), 0, "n{node_number}");
     }
     await_true(&format!("{clients:?} have exited"), || {
         let processes = crate::world::process::started_with(&hosts.home.path(""));

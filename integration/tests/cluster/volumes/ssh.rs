@@ -1,4 +1,4 @@
-//! Directories of a machine that takes SSH.
+//! SSH volumes: directories of an SSH server, mounted with `sshfs`.
 
 use super::{left, nothing_is_left, refused, work};
 use crate::multi_host::hosts::{Hosts, USER};
@@ -11,44 +11,45 @@ use std::process::{Child, Command, Stdio};
 
 pub(super) const PORT: u16 = 2_222;
 
-/// A server of SSH on the machine of the user, for the account that runs the test.
+/// An SSH server on the user's machine, for the account that runs the test.
 pub(super) struct Sshd {
     process: Child,
+    /// Holds the configuration, and the key pairs `host` and `user`.
     pub(super) folder: PathBuf,
 }
 
 impl Sshd {
     pub(super) fn start(hosts: &Hosts) -> Sshd {
-        let folder = hosts.home.path("sshd");
-        crate::world::private_folder(&folder);
-        let at = |name: &str| folder.join(name).display().to_string();
-        for key in ["host", "user"] {
+        let directory = hosts.home.path("sshd");
+        crate::world::private_folder(&directory);
+        let path_of = |name: &str| directory.join(name).display().to_string();
+        for key_name in ["host", "user"] {
             let mut keygen = Command::new("ssh-keygen");
-            keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &at(key)]);
+            keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &path_of(key_name)]);
             assert!(keygen.status().expect("install openssh-client").success());
         }
-        let text = format!(
+        let config = format!(
             "ListenAddress {}\nPort {PORT}\nHostKey {}\nAuthorizedKeysFile {}\nStrictModes no\n\
              PermitRootLogin yes\nUsePAM no\nPidFile none\nSubsystem sftp internal-sftp\n",
             Network::address(USER),
-            at("host"),
-            at("user.pub"),
+            path_of("host"),
+            path_of("user.pub"),
         );
-        fs::write(at("config"), text).expect("a file can be written");
-        fs::create_dir_all("/run/sshd").expect("a folder can be made");
+        fs::write(path_of("config"), config).expect("a file can be written");
+        fs::create_dir_all("/run/sshd").expect("a directory can be created");
         let mut command = Command::new("/usr/sbin/sshd");
-        command.args(["-D", "-f", &at("config")]).stdin(Stdio::null()).stderr(Stdio::null());
+        command.args(["-D", "-f", &path_of("config")]).stdin(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("install openssh-server");
-        let listens = || TcpStream::connect((&*Network::address(USER), PORT)).is_ok();
-        await_true("sshd listens", listens);
-        Sshd { process, folder }
+        let is_listening = || TcpStream::connect((&*Network::address(USER), PORT)).is_ok();
+        await_true("sshd listens", is_listening);
+        Sshd { process, folder: directory }
     }
 
     pub(super) fn key(&self, name: &str) -> String {
         fs::read_to_string(self.folder.join(name)).expect("ssh-keygen wrote it")
     }
 
-    /// What `ssh-keyscan` prints behind the name.
+    /// The type and value of the public host key, as `ssh-keyscan` prints them after the host name.
     pub(super) fn host_key(&self) -> String {
         self.key("host.pub").split(' ').take(2).collect::<Vec<_>>().join(" ")
     }
@@ -61,12 +62,15 @@ impl Drop for Sshd {
     }
 }
 
+/// Creates a volume for the directory `path` of the server. `secret` names the secret with the
+/// private key.
 pub(super) fn volume(hosts: &Hosts, name: &str, secret: &str, path: &Path, host_key: &str) {
     let source = format!("root@{}:{}", Network::address(USER), path.display());
-    let key = format!("host_key={host_key}");
-    let port = format!("port={PORT}");
-    let words = ["mount", "create", name, "ssh", &source, "--secret", secret, "-O", &key];
-    hosts.yard(&[&words[..], &["-O", &port]].concat()).ok();
+    let host_key_option = format!("host_key={host_key}");
+    let port_option = format!("port={PORT}");
+    let args =
+        ["mount", "create", name, "ssh", &source, "--secret", secret, "-O", &host_key_option];
+    hosts.yard(&[&args[..], &["-O", &port_option]].concat()).ok();
 }
 
 #[test]
@@ -74,17 +78,17 @@ fn a_directory_of_another_machine_is_read_and_written_by_two() {
     let hosts = Hosts::start(2);
     let sshd = Sshd::start(&hosts);
     let share = hosts.home.path("share");
-    fs::create_dir_all(share.join("in")).expect("a folder can be made");
+    fs::create_dir_all(share.join("in")).expect("a directory can be created");
     fs::write(share.join("in/words"), "to be read").expect("a file can be written");
     hosts.yard(&["secret", "set", "key"]).input(&sshd.key("user")).ok();
     let host_key = sshd.host_key();
     volume(&hosts, "data", "key", &share, &host_key);
     work(&hosts);
-    for (name, content) in (0..2).flat_map(left) {
-        let found = fs::read_to_string(share.join(&name)).expect("it is there");
-        assert!(found == content, "{name} has {} bytes", found.len());
+    for (name, expected) in (0..2).flat_map(left) {
+        let actual = fs::read_to_string(share.join(&name)).expect("the rank wrote the file");
+        assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
-    // Each is told what is wrong, and with what.
+    // Each misconfigured volume fails with a message that names its problem.
     volume(&hosts, "gone", "key", &share.join("none"), &host_key);
     assert!(refused(&hosts, "gone", "Setup").contains("the server has no such directory"));
     volume(&hosts, "other", "key", &share, "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA");

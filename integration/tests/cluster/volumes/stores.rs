@@ -9,23 +9,23 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// A server on the machine of the user.
+/// An object store's server, on the user's machine.
 struct Server {
     process: Child,
     port: u16,
 }
 
 impl Server {
-    fn start(port: u16, program: &Path, words: &[&str]) -> Server {
+    fn start(port: u16, program: &Path, args: &[&str]) -> Server {
         let mut command = Command::new(program);
-        // It knows of no cloud, and asks none.
+        // Keep the server from using the developer's AWS settings or querying a metadata service.
         command.env("AWS_EC2_METADATA_DISABLED", "true").env_remove("AWS_CA_BUNDLE");
         command.env("AWS_ACCESS_KEY_ID", "none").env("AWS_SECRET_ACCESS_KEY", "none");
-        command.args(words).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().unwrap_or_else(|error| panic!("{program:?}: {error}"));
         let server = Server { process, port };
-        let listens = || TcpStream::connect((&*Network::address(USER), port)).is_ok();
-        await_true(&format!("{} listens", program.display()), listens);
+        let is_listening = || TcpStream::connect((&*Network::address(USER), port)).is_ok();
+        await_true(&format!("{} listens", program.display()), is_listening);
         server
     }
 
@@ -41,69 +41,73 @@ impl Drop for Server {
     }
 }
 
-/// The store as somebody else sees it: not through what is tested.
+/// Accesses the store directly with rclone, independently of the volume under test.
 struct Outside {
     config: PathBuf,
 }
 
 impl Outside {
-    fn new(hosts: &Hosts, lines: &[&str]) -> Outside {
-        let config = hosts.home.path("outside.conf");
-        fs::write(&config, format!("[store]\n{}\n", lines.join("\n"))).expect("it can be written");
-        Outside { config }
+    fn new(hosts: &Hosts, config_lines: &[&str]) -> Outside {
+        let config_file = hosts.home.path("outside.conf");
+        fs::write(&config_file, format!("[store]\n{}\n", config_lines.join("\n")))
+            .expect("a file can be written");
+        Outside { config: config_file }
     }
 
-    fn does(&self, words: &[&str], input: &str) -> String {
+    /// Runs rclone, which must succeed, and returns its stdout.
+    fn does(&self, args: &[&str], input: &str) -> String {
         let mut command = Command::new("rclone");
-        command.env_remove("AWS_CA_BUNDLE").arg("--config").arg(&self.config).args(words);
+        command.env_remove("AWS_CA_BUNDLE").arg("--config").arg(&self.config).args(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("rclone is installed");
-        let pipe = child.stdin.take().expect("it was piped");
-        std::io::Write::write_all(&mut { pipe }, input.as_bytes()).expect("it reads");
-        let ran = child.wait_with_output().expect("it ends");
-        assert!(ran.status.success(), "{words:?}: {}", String::from_utf8_lossy(&ran.stderr));
-        String::from_utf8_lossy(&ran.stdout).into_owned()
+        let mut stdin = child.stdin.take().expect("stdin is piped");
+        std::io::Write::write_all(&mut stdin, input.as_bytes()).expect("rclone reads its input");
+        drop(stdin);
+        let output = child.wait_with_output().expect("rclone exits");
+        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Creates the bucket `sets`, with the file that the workload reads.
     fn fill(&self) {
         self.does(&["mkdir", "store:sets"], "");
         self.does(&["rcat", "store:sets/in/words"], "to be read");
     }
 
-    /// What both ranks have left is there, at the moment when the job has ended.
+    /// Checks that the store has the files of both ranks. It does not wait: uploads must be
+    /// complete when the job finishes.
     fn has_all(&self) {
-        for (name, content) in (0..2).flat_map(left) {
-            let found = self.does(&["cat", &format!("store:sets/{name}")], "");
-            assert!(found == content, "{name} has {} bytes", found.len());
+        for (name, expected) in (0..2).flat_map(left) {
+            let actual = self.does(&["cat", &format!("store:sets/{name}")], "");
+            assert!(actual == expected, "{name} has {} bytes", actual.len());
         }
     }
 }
 
-/// Describes a volume.
-fn volume(hosts: &Hosts, name: &str, words: &[&str]) {
-    let words = [&["mount", "create", name], words].concat();
-    hosts.yard(&words).ok();
+fn volume(hosts: &Hosts, name: &str, args: &[&str]) {
+    let args = [&["mount", "create", name], args].concat();
+    hosts.yard(&args).ok();
 }
 
-/// Whose key the S3 server takes.
+/// The only identity that the S3 server accepts, with its access key.
 const KEYS: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
   "credentials": [{"accessKey": "AKIAX", "secretKey": "y/z+1="}]}]}"#;
 
 /// Two hosts with volumes of a SeaweedFS server: `data`, and three that are misconfigured.
 ///
-/// It uses four ports from `port` on. Each test needs its own, despite its own network: the server
-/// names sockets in `/tmp` after them.
+/// The server uses four consecutive ports, starting at `port`. Each test needs different ports,
+/// even in its own network namespace, because the server names sockets in `/tmp` after them.
 fn start_s3(port: u16) -> (Hosts, Server, Outside) {
     let weed = installed("stores/conda/bin/weed");
     let hosts = Hosts::start(2);
     let address = Network::address(USER);
-    let data = hosts.home.path("seaweed");
-    let keys = hosts.home.path("keys.json");
-    fs::create_dir(&data).expect("a folder can be made");
-    fs::write(&keys, KEYS).expect("it can be written");
-    let words = [
+    let data_dir = hosts.home.path("seaweed");
+    let identities_file = hosts.home.path("keys.json");
+    fs::create_dir(&data_dir).expect("a directory can be created");
+    fs::write(&identities_file, KEYS).expect("a file can be written");
+    let args = [
         "server",
-        &format!("-dir={}", data.display()),
+        &format!("-dir={}", data_dir.display()),
         &format!("-ip={address}"),
         &format!("-ip.bind={address}"),
         "-master.telemetry=false",
@@ -115,11 +119,11 @@ fn start_s3(port: u16) -> (Hosts, Server, Outside) {
         &format!("-volume.port={}", port + 2),
         &format!("-filer.port={}", port + 3),
         "-s3.port.iceberg=0",
-        &format!("-s3.config={}", keys.display()),
+        &format!("-s3.config={}", identities_file.display()),
     ];
-    let server = Server::start(port, &weed, &words);
+    let server = Server::start(port, &weed, &args);
     let endpoint = format!("endpoint={}", server.url());
-    let outside = Outside::new(
+    let direct_client = Outside::new(
         &hosts,
         &[
             "type = s3",
@@ -130,30 +134,30 @@ fn start_s3(port: u16) -> (Hosts, Server, Outside) {
             &format!("endpoint = {}", server.url()),
         ],
     );
-    outside.fill();
-    for (secret, text) in [("key", "AKIAX:y/z+1="), ("wrong", "AKIAX:y"), ("odd", "one\ntwo")] {
-        hosts.yard(&["secret", "set", secret]).input(text).ok();
+    direct_client.fill();
+    for (secret, value) in [("key", "AKIAX:y/z+1="), ("wrong", "AKIAX:y"), ("odd", "one\ntwo")] {
+        hosts.yard(&["secret", "set", secret]).input(value).ok();
     }
     volume(&hosts, "data", &["s3", "sets", "--secret", "key", "-O", &endpoint]);
     volume(&hosts, "wrong", &["s3", "sets", "--secret", "wrong", "-O", &endpoint]);
     volume(&hosts, "gone", &["s3", "missing", "--secret", "key", "-O", &endpoint]);
     volume(&hosts, "odd", &["s3", "sets", "--secret", "odd", "-O", &endpoint]);
-    (hosts, server, outside)
+    (hosts, server, direct_client)
 }
 
-/// Nodes prefer it to rclone.
+/// Nodes prefer s3fs to rclone if it is installed.
 const S3FS: &str = "/usr/bin/s3fs";
 
 /// One host has Debian's rclone, and the other a current one.
 #[test]
 fn s3_is_read_and_written_by_two_machines() {
-    let (hosts, _server, outside) = start_s3(5_090);
+    let (hosts, _server, direct_client) = start_s3(5_090);
     if Path::new(S3FS).exists() {
         hosts.numbers().for_each(|number| hosts.hide(number, S3FS));
     }
     hosts.cover(2, "/usr/bin/rclone", &installed("stores/conda/bin/rclone"));
     work(&hosts);
-    outside.has_all();
+    direct_client.has_all();
     assert!(refused(&hosts, "wrong", "Setup").contains("the key in the secret is wrong"));
     assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
     assert!(refused(&hosts, "odd", "Setup").contains("must hold one line of text"));
@@ -164,29 +168,29 @@ fn s3_is_read_and_written_by_two_machines() {
 #[ignore = "slow: needs s3fs"]
 fn s3_is_read_and_written_through_s3fs() {
     assert!(Path::new(S3FS).exists(), "this test needs s3fs: apt-get install s3fs");
-    let (hosts, _server, outside) = start_s3(5_100);
+    let (hosts, _server, direct_client) = start_s3(5_100);
     work(&hosts);
-    outside.has_all();
+    direct_client.has_all();
     assert!(refused(&hosts, "wrong", "Setup").contains("rejected the key in the secret"));
     assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
     nothing_is_left(&hosts, 2, &["s3fs", "rclone"]);
 }
 
-/// What Azurite and Azure take for an account that everybody knows.
+/// The publicly documented key of Azurite's development account.
 const KEY: &str =
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
 #[test]
 #[ignore = "slow: needs Azurite"]
 fn azure_blobs_are_read_and_written_by_two_machines() {
-    let main = installed("stores/node_modules/azurite/dist/src/blob/main.js");
+    let azurite_script = installed("stores/node_modules/azurite/dist/src/blob/main.js");
     let hosts = Hosts::start(2);
-    let data = hosts.home.path("az");
-    let words = [
-        &main.display().to_string(),
+    let data_dir = hosts.home.path("az");
+    let args = [
+        &azurite_script.display().to_string(),
         "--silent",
         "--location",
-        &data.display().to_string(),
+        &data_dir.display().to_string(),
         "--blobHost",
         &Network::address(USER),
         "--blobPort",
@@ -194,27 +198,32 @@ fn azure_blobs_are_read_and_written_by_two_machines() {
         "--skipApiVersionCheck",
         "--disableTelemetry",
     ];
-    let server = Server::start(10_010, Path::new("node"), &words);
+    let server = Server::start(10_010, Path::new("node"), &args);
     let url = format!("{}/devstoreaccount1", server.url());
     let endpoint = format!("endpoint = {url}");
-    let outside = Outside::new(&hosts, &["type = azureblob", "use_emulator = true", &endpoint]);
-    outside.fill();
+    let direct_client =
+        Outside::new(&hosts, &["type = azureblob", "use_emulator = true", &endpoint]);
+    direct_client.fill();
     hosts.yard(&["secret", "set", "key"]).input(KEY).ok();
-    let option = format!("endpoint={url}");
+    let endpoint_option = format!("endpoint={url}");
     let source = "devstoreaccount1/sets";
-    volume(&hosts, "data", &["azure-blob", source, "--secret", "key", "-O", &option]);
+    volume(&hosts, "data", &["azure-blob", source, "--secret", "key", "-O", &endpoint_option]);
     work(&hosts);
-    outside.has_all();
+    direct_client.has_all();
     nothing_is_left(&hosts, 2, &["rclone"]);
     let token = "?sv=2021-06-08&ss=b&srt=sco&sp=rwdlac&se=2100-01-01T00%3A00%3A00Z&sig=AAAA";
     hosts.yard(&["secret", "set", "token"]).input(token).ok();
-    volume(&hosts, "wrong", &["azure-blob", source, "--secret", "token", "-O", &option]);
+    volume(&hosts, "wrong", &["azure-blob", source, "--secret", "token", "-O", &endpoint_option]);
     assert!(refused(&hosts, "wrong", "Setup").contains("the key or token in the secret"));
     hosts.yard(&["secret", "set", "other"]).input("d3Jvbmc=").ok();
-    volume(&hosts, "other", &["azure-blob", source, "--secret", "other", "-O", &option]);
+    volume(&hosts, "other", &["azure-blob", source, "--secret", "other", "-O", &endpoint_option]);
     assert!(refused(&hosts, "other", "Mount").contains("needs a SAS token"));
-    let missing = "devstoreaccount1/missing";
-    volume(&hosts, "gone", &["azure-blob", missing, "--secret", "key", "-O", &option]);
+    let missing_source = "devstoreaccount1/missing";
+    volume(
+        &hosts,
+        "gone",
+        &["azure-blob", missing_source, "--secret", "key", "-O", &endpoint_option],
+    );
     assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket or container"));
 }
 
@@ -223,11 +232,11 @@ fn azure_blobs_are_read_and_written_by_two_machines() {
 fn google_buckets_are_read_and_written_by_two_machines() {
     let emulator = installed("stores/bin/gcp-storage-emulator");
     let hosts = Hosts::start(2);
-    let host = format!("--host={}", Network::address(USER));
-    let words = ["start", &host, "--port=9023", "--in-memory"];
-    let server = Server::start(9_023, &emulator, &words);
+    let host_flag = format!("--host={}", Network::address(USER));
+    let args = ["start", &host_flag, "--port=9023", "--in-memory"];
+    let server = Server::start(9_023, &emulator, &args);
     let endpoint = format!("endpoint = {}", server.url());
-    let outside = Outside::new(
+    let direct_client = Outside::new(
         &hosts,
         &[
             "type = google cloud storage",
@@ -237,13 +246,13 @@ fn google_buckets_are_read_and_written_by_two_machines() {
             &endpoint,
         ],
     );
-    outside.fill();
-    let option = format!("endpoint={}", server.url());
-    volume(&hosts, "data", &["gcs", "sets", "-O", &option]);
+    direct_client.fill();
+    let endpoint_option = format!("endpoint={}", server.url());
+    volume(&hosts, "data", &["gcs", "sets", "-O", &endpoint_option]);
     work(&hosts);
-    outside.has_all();
+    direct_client.has_all();
     nothing_is_left(&hosts, 2, &["rclone"]);
-    volume(&hosts, "gone", &["gcs", "missing", "-O", &option]);
+    volume(&hosts, "gone", &["gcs", "missing", "-O", &endpoint_option]);
     assert!(refused(&hosts, "gone", "Setup").contains("there is no such bucket"));
     drop(server);
     assert!(refused(&hosts, "data", "Mount").contains("no server is listening"));

@@ -6,8 +6,8 @@ use crate::world::network::Network;
 use std::fs;
 use std::process::{Child, Command};
 
-/// As much of Google Cloud Storage as rclone needs to mount an empty bucket and upload to it. It
-/// creates a file for each object that it has received.
+/// A mock of Google Cloud Storage, sufficient for rclone to mount an empty bucket and upload to it.
+/// It creates a file for each object that it has received.
 const SERVER: &str = r#"
 import http.server, json, pathlib, re, sys
 place = pathlib.Path(sys.argv[2])
@@ -33,6 +33,7 @@ server = http.server.ThreadingHTTPServer((sys.argv[1], 9024), Store)
 server.serve_forever()
 "#;
 
+/// The mock server's process, which is killed when this is dropped.
 struct Server(Child);
 
 impl Drop for Server {
@@ -46,15 +47,17 @@ impl Drop for Server {
 fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
     let hosts = Hosts::start(1);
     let address = Network::address(USER);
-    let received = hosts.home.path("received");
-    fs::create_dir(&received).expect("there is room");
+    let received_dir = hosts.home.path("received");
+    fs::create_dir(&received_dir).expect("a directory can be created");
     let mut command = Command::new("python3");
-    command.args(["-c", SERVER, &address]).arg(&received);
+    command.args(["-c", SERVER, &address]).arg(&received_dir);
     let _server = Server(command.spawn().expect("Python is installed"));
-    await_true("the server listens", || received.join("listening").exists());
+    await_true("the server listens", || received_dir.join("listening").exists());
     let endpoint = format!("endpoint=http://{address}:9024");
     hosts.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).ok();
-    let job = format!(
+    // After each of the first two reports, the job lists the objects that the server has received.
+    // The third report must fail, because its checkpoint is still open.
+    let job_file = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}
 retry: none
 mounts: [{{name: bucket, path: /data}}]
@@ -66,9 +69,9 @@ command: |
   echo weights > s2; yard report --progress --wait; ls {0} | grep ^s2
   exec 4> s3; printf 'weights\\n' >&4; yard report --checkpoint s3 --step 3 --wait; echo $?
 ",
-        received.display()
+        received_dir.display()
     );
-    let ran = hosts.run(&job).ok();
-    assert_eq!(ran.out, "s1\ns2\n1\n", "{ran}");
-    ran.says(&["s3 is still open"]);
+    let result = hosts.run(&job_file).ok();
+    assert_eq!(result.out, "s1\ns2\n1\n", "{result}");
+    result.says(&["s3 is still open"]);
 }
