@@ -1,108 +1,114 @@
-//! What clients of a recorded history ask for, and what answers mean in its words.
+//! Generates the random calls of test clients, and converts API responses to the answers of a
+//! recorded history.
 
 use crate::chance::Chance;
 use yard_common::ErrorCode;
 use yard_integration::history::{Answer, Call, ClientNumber, JobNumber, Phase, Refusal, Shown};
 use yard_proto::v1;
 
-/// Whether a job of this body can ever start. The others ask for more than any machine has.
-pub(crate) fn moves(body: u64) -> bool {
-    body.is_multiple_of(2)
+/// Whether the job with this [`Call::Submit`] number can ever start. Jobs with odd numbers request
+/// more GPUs than any node has.
+pub(crate) fn moves(file_number: u64) -> bool {
+    file_number.is_multiple_of(2)
 }
 
-/// The requests of one client.
+/// Generates the calls and request ids of one client.
 pub(crate) struct Requests {
     number: ClientNumber,
-    /// Numbers that it goes on under, one by one.
+    /// The number of clients. Adding it to `client_number` gives a number that no other client
+    /// uses.
     step: ClientNumber,
     count: u64,
-    /// The last change that it asked for, which it may ask for again.
+    /// The last write with its request id, which the client may repeat.
     last: Option<(u128, Call)>,
 }
 
 impl Requests {
-    /// Of client `number` of `of`.
-    pub(crate) fn new(number: ClientNumber, of: ClientNumber) -> Requests {
-        Requests { number, step: of, count: 0, last: None }
+    /// Creates the generator for one of `client_count` clients, which are numbered from 0.
+    pub(crate) fn new(client_number: ClientNumber, client_count: ClientNumber) -> Requests {
+        Requests { number: client_number, step: client_count, count: 0, last: None }
     }
 
-    /// Who asks.
+    /// The number under which the history records this client's calls.
     pub(crate) fn client(&self) -> ClientNumber {
         self.number
     }
 
-    /// Nobody knows what became of the last one; whoever goes on is somebody else.
+    /// Switches to a new client number, after a call with an unknown outcome. That call may still
+    /// take effect, and each client of a history has at most one call in flight.
     pub(crate) fn go_on_as_another(&mut self) {
         self.number += self.step;
     }
 
-    /// What it asks for next; a change goes as a request. `jobs`: those that it may ask about.
-    pub(crate) fn next(&mut self, chance: &mut Chance, jobs: &[JobNumber]) -> (Option<u128>, Call) {
-        let call = match (choose(chance, jobs, self.last.is_some()), self.last) {
+    /// Chooses the next call, which may refer to one of `jobs`. A write comes with its request id.
+    pub(crate) fn next(&mut self, rng: &mut Chance, jobs: &[JobNumber]) -> (Option<u128>, Call) {
+        let can_repeat = self.last.is_some();
+        let call = match (choose(rng, jobs, can_repeat), self.last) {
             (Choice::Change(call), _) => call,
             (Choice::Read(call), _) => return (None, call),
-            (Choice::Again, last) => {
-                let (request, call) = last.expect("there is one to ask for again");
-                return (Some(request), call);
+            (Choice::Again, last_write) => {
+                let (request_id, call) = last_write.expect("there is a write to repeat");
+                return (Some(request_id), call);
             }
         };
         self.count += 1;
-        let request = u128::from(self.number) << 64 | u128::from(self.count);
-        self.last = Some((request, call));
-        (Some(request), call)
+        let request_id = u128::from(self.number) << 64 | u128::from(self.count);
+        self.last = Some((request_id, call));
+        (Some(request_id), call)
     }
 }
 
-/// What a client does next.
+/// The kind of a client's next call.
 #[derive(Clone, Copy, Debug)]
 enum Choice {
-    /// It asks for something new.
+    /// A new write.
     Change(Call),
-    /// It asks for its last change again, under the same request.
+    /// The last write again, with the same request id.
     Again,
-    /// It looks.
+    /// A read.
     Read(Call),
 }
 
-/// Chooses. `jobs`: those that it may ask about; `has_asked`: whether there is a last change.
-fn choose(chance: &mut Chance, jobs: &[JobNumber], has_asked: bool) -> Choice {
-    let job = chance.of(jobs);
-    Choice::Change(match (chance.within(0, 20), job) {
-        (0..3, _) | (_, None) => Call::Submit(chance.within(0, 1_000_000)),
+/// Chooses a call at random; the ranges are weights out of 20. Without any `jobs`, it is a submit.
+fn choose(rng: &mut Chance, jobs: &[JobNumber], can_repeat: bool) -> Choice {
+    let job = rng.of(jobs);
+    Choice::Change(match (rng.within(0, 20), job) {
+        (0..3, _) | (_, None) => Call::Submit(rng.within(0, 1_000_000)),
         (3..5, Some(job)) => Call::Cancel(job),
         (5..9, Some(job)) => Call::Hold(job),
         (9..12, Some(job)) => Call::Release(job),
-        (12, Some(_)) if has_asked => return Choice::Again,
+        (12, Some(_)) if can_repeat => return Choice::Again,
         (_, Some(job)) => return Choice::Read(Call::Show(job)),
     })
 }
 
-/// What a refusal of the state with this code means; none: it says nothing about the job.
+/// The refusal that an error code stands for. `None` if the error says nothing about the job's
+/// state.
 pub(crate) fn refusal(code: &str) -> Option<Refusal> {
-    let is = |known: ErrorCode| code == known.to_string();
-    match () {
-        () if is(ErrorCode::NotFound) => Some(Refusal::NotFound),
-        () if is(ErrorCode::AlreadyExists) => Some(Refusal::Exists),
-        () if is(ErrorCode::WrongState) => Some(Refusal::WrongState),
-        () => None,
-    }
+    let refusals = [
+        (ErrorCode::NotFound, Refusal::NotFound),
+        (ErrorCode::AlreadyExists, Refusal::Exists),
+        (ErrorCode::WrongState, Refusal::WrongState),
+    ];
+    let matching = refusals.into_iter().find(|(error_code, _)| code == error_code.to_string());
+    matching.map(|(_, reason)| reason)
 }
 
-/// How a job is, in the words of a history.
-pub(crate) fn shown(told: v1::GetJobResponse) -> (Answer, Option<u64>) {
-    let job = told.job.unwrap_or_default();
-    let shown = Shown { phase: phase(job.state()), held: job.held.is_some() };
-    (Answer::Shown(shown), Some(told.applied_index))
+/// Converts the response to a show into an answer and its log index.
+pub(crate) fn shown(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
+    let job = response.job.unwrap_or_default();
+    let status = Shown { phase: phase(job.state()), held: job.held.is_some() };
+    (Answer::Shown(status), Some(response.applied_index))
 }
 
-/// What a change of a job was answered with.
-pub(crate) fn changed(told: v1::JobChanged) -> (Answer, Option<u64>) {
-    (Answer::Tasks(told.tasks), Some(told.applied_index))
+/// Converts the response to a cancel, hold or release into an answer and its log index.
+pub(crate) fn changed(response: v1::JobChanged) -> (Answer, Option<u64>) {
+    (Answer::Tasks(response.tasks), Some(response.applied_index))
 }
 
-/// What a submit was answered with.
-pub(crate) fn submitted(told: v1::SubmitResponse) -> (Answer, Option<u64>) {
-    (Answer::Job(told.job_id), Some(told.applied_index))
+/// Converts the response to a submit into an answer and its log index.
+pub(crate) fn submitted(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
+    (Answer::Job(response.job_id), Some(response.applied_index))
 }
 
 fn phase(state: v1::JobState) -> Phase {

@@ -1,5 +1,5 @@
-//! Clients of a real cluster, by the library that users have, with everything that they saw
-//! written down; and what a history must stand afterwards.
+//! Generates random load on a real cluster through `yard-client`, and records every call in a
+//! history. Afterwards, it checks that history against the Raft log and for linearizability.
 
 use super::logbook;
 use super::trio::{GPUS, MEMBERS, Trio};
@@ -19,29 +19,32 @@ use yard_integration::objects;
 use yard_integration::replay::{self, Needs};
 use yard_proto::v1;
 
-/// Clients of a load.
+/// The number of concurrent clients.
 const CLIENTS: u32 = 4;
-/// The longest pause between two calls of a client, in milliseconds.
+/// The longest pause between two calls of a client.
 const PAUSE_MS: u64 = 40;
-/// Between two tries while a disk is full.
+/// The delay before a call is retried after a `DiskFull` error.
 const FULL_PAUSE: Duration = Duration::from_millis(100);
-/// How long a client asks while disks are full, until nobody knows.
+/// How long a client retries after `DiskFull` errors. After that, the call's outcome is unknown.
 const FULL_PATIENCE: Duration = Duration::from_secs(2);
-/// Jobs that clients change and look at: the latest ones.
+/// Clients change and read only this many of the most recent jobs.
 const LATEST: usize = 3;
 
-/// The body of a job that a test holds in its hand.
+/// The number in [`Call::Submit`] that stands for the job file of [`Load::submit_test_job`]. It is
+/// above the numbers that the random clients choose.
 pub(crate) const HELD: u64 = 2_000_000;
 
-/// What clients share.
+/// The state that all clients share.
 struct Shared {
     recorder: Recorder,
     begun: Instant,
+    /// The ids of the jobs that the clients have submitted, oldest first.
     jobs: Mutex<Vec<u64>>,
     stop: AtomicBool,
-    /// Answers that told of a full disk.
+    /// The number of `DiskFull` errors so far.
     full: AtomicUsize,
-    /// Where ranks are seen.
+    /// The directory with one lock file per GPU. A rank that finds its GPU locked adds its job id
+    /// to the file `twice` there.
     witness: PathBuf,
 }
 
@@ -56,27 +59,27 @@ impl Shared {
     }
 }
 
-/// Clients at work.
+/// Running clients that make random calls.
 pub(crate) struct Load {
     shared: Arc<Shared>,
     clients: JoinSet<()>,
 }
 
 impl Load {
-    /// Starts clients that go on until [`Load::end`].
+    /// Starts clients that run until [`Load::stop_and_check`].
     pub(crate) fn start(trio: &Trio, seed: u64) -> Load {
-        let witness = trio.home.path("witness");
-        std::fs::create_dir(&witness).expect("a folder can be made");
+        let gpu_lock_dir = trio.home.path("witness");
+        std::fs::create_dir(&gpu_lock_dir).expect("a directory can be created");
         let shared = Arc::new(Shared {
             recorder: Recorder::default(),
             begun: Instant::now(),
             jobs: Mutex::default(),
             stop: AtomicBool::new(false),
             full: AtomicUsize::new(0),
-            witness,
+            witness: gpu_lock_dir,
         });
         let mut clients = JoinSet::new();
-        let _within = trio.runtime().enter();
+        let _runtime_guard = trio.runtime().enter();
         for number in 0..CLIENTS {
             let client = trio.client_from(number as usize);
             let caller = Caller::new(number, seed, client, Arc::clone(&shared));
@@ -85,102 +88,111 @@ impl Load {
         Load { shared, clients }
     }
 
-    /// Submits a job that no client of the load changes; its number.
+    /// Submits and records a job that the random clients never change. Returns its id.
     pub(crate) fn submit(&self, trio: &Trio, command: &str) -> u64 {
         let call = Call::Submit(HELD);
-        let request = u128::from(u32::MAX) << 64;
+        // A client number that no random client reaches. It is the upper half of the request id.
+        let client_number = u32::MAX;
+        let request_id = u128::from(client_number) << 64;
         let now_ms = || self.shared.now_ms();
-        let begun = self.shared.recorder.begin(u32::MAX, Some(request), call, now_ms());
-        let asked = trio.runtime().block_on(async {
+        let pending_call =
+            self.shared.recorder.begin(client_number, Some(request_id), call, now_ms());
+        let response = trio.runtime().block_on(async {
             let client = trio.client_from(0);
-            client.submit(submit(request, HELD, format!("command: {command:?}\n"))).await
+            client.submit(submit(request_id, HELD, format!("command: {command:?}\n"))).await
         });
-        let (answer, index) = submitted(asked.expect("the cluster is well"));
-        self.shared.recorder.end(begun, Outcome::Answered { answer, index }, now_ms());
+        let (answer, index) = submitted(response.expect("the cluster is healthy"));
+        self.shared.recorder.end(pending_call, Outcome::Answered { answer, index }, now_ms());
         let Answer::Job(job) = answer else { panic!("a submit is answered with a job") };
         job
     }
 
-    /// Milliseconds of the history.
+    /// The time in the history: milliseconds since the load started.
     pub(crate) fn now_ms(&self) -> u64 {
         self.shared.now_ms()
     }
 
-    /// Calls that were answered so far.
+    /// The number of calls that were answered so far.
     pub(crate) fn answered(&self) -> usize {
         self.shared.recorder.history().answered()
     }
 
-    /// Waits until so many more calls are answered.
+    /// Waits until `calls` more calls are answered.
     pub(crate) fn await_more(&self, calls: usize) {
-        let before = self.answered();
+        let initial_count = self.answered();
         super::await_true(&format!("{calls} more calls are answered"), || {
-            self.answered() >= before + calls
+            self.answered() >= initial_count + calls
         });
     }
 
-    /// Answers so far that told of a full disk.
+    /// The number of `DiskFull` errors so far.
     pub(crate) fn full(&self) -> usize {
         self.shared.full.load(Ordering::Relaxed)
     }
 
-    /// Ends it, waits until all members are the same, and checks what clients saw: against the
-    /// model, by the log that the members have, and without it.
+    /// Stops the clients, waits until all coordinators have caught up, and checks the history
+    /// twice: by replaying the Raft log in the model, and for linearizability without the log.
     ///
     /// # Panics
-    /// If it cannot have been so, or too little was answered to tell.
+    /// If the history is inconsistent, or has too few answers or too many unknown outcomes.
     pub(crate) fn end(mut self, trio: &Trio, needs: Needs) -> History {
         self.shared.stop.store(true, Ordering::Relaxed);
-        while let Some(ended) = trio.runtime().block_on(self.clients.join_next()) {
-            ended.expect("no client panics");
+        while let Some(client_result) = trio.runtime().block_on(self.clients.join_next()) {
+            client_result.expect("no client panics");
         }
         trio.await_whole();
         let history = self.shared.recorder.history();
-        // A refusal names no entry: this one comes after all of them.
-        let last = trio
+        // Refusals carry no log index, so make one more read: its index is at or above all of
+        // theirs.
+        let final_read = trio
             .runtime()
             .block_on(async { trio.client_from(0).job(v1::GetJobRequest::default()).await });
-        let told = last.expect("there is a first job").applied_index;
-        let read = |member: u8| {
-            let copy = trio.home.path(&format!("log{member}-{}", history.operations.len()));
-            trio.runtime().block_on(logbook::read(&trio.folder(member), &copy))
+        let last_index = final_read.expect("there is a first job").applied_index;
+        let read_log = |member: u8| {
+            let copy_dir = trio.home.path(&format!("log{member}-{}", history.operations.len()));
+            trio.runtime().block_on(logbook::read(&trio.folder(member), &copy_dir))
         };
-        let books = MEMBERS.map(read);
-        for (member, book) in MEMBERS.into_iter().zip(&books) {
-            let differs = logbook::differ(&books[0], book, told);
-            assert_eq!(differs, None, "member {member} has another entry than member 1");
+        let logs = MEMBERS.map(read_log);
+        let [reference_log, ..] = &logs;
+        for (member, log) in MEMBERS.into_iter().zip(&logs) {
+            let first_difference = logbook::differ(reference_log, log, last_index);
+            assert_eq!(first_difference, None, "coordinator {member} differs from coordinator 1");
         }
-        let records = logbook::tell(&books[0], told);
-        let all = || history.operations.iter().map(|one| format!("\n  {one}")).collect::<String>();
+        let records = logbook::tell(reference_log, last_index);
+        let format_history = || -> String {
+            history.operations.iter().map(|operation| format!("\n  {operation}")).collect()
+        };
         replay::check(&history, &records, needs)
-            .unwrap_or_else(|wrong| panic!("{wrong}\nthe history:{}", all()));
-        let checked = objects::check(&history, &[], moves, Bounds::default())
-            .unwrap_or_else(|found| panic!("{found}\nthe history:{}", all()));
-        let twice = std::fs::read_to_string(self.shared.witness.join("twice")).unwrap_or_default();
-        assert_eq!(twice, "", "jobs that found another one at their GPU");
+            .unwrap_or_else(|violation| panic!("{violation}\nthe history:{}", format_history()));
+        let summary = objects::check(&history, &[], moves, Bounds::default())
+            .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
+        let conflicting_jobs =
+            std::fs::read_to_string(self.shared.witness.join("twice")).unwrap_or_default();
+        assert_eq!(conflicting_jobs, "", "jobs that found their GPU in use");
         println!(
             "{} calls answered, {} unknown, {} jobs, {} entries",
             history.answered(),
             history.unknown(),
-            checked.jobs,
-            told
+            summary.jobs,
+            last_index
         );
         history
     }
 }
 
-/// The longest time in which no change was answered, from this moment of the history on.
-pub(crate) fn longest_gap_ms(history: &History, from_ms: u64, to_ms: u64) -> u64 {
-    let changes = history.operations.iter().filter(|one| !one.call.is_read());
-    let answered = changes.filter(|one| one.answered().is_some()).filter_map(|one| one.ended);
-    let mut ends: Vec<u64> = answered.map(|ended| ended.at_ms).collect();
-    ends.extend([from_ms, to_ms]);
-    ends.retain(|at_ms| (from_ms..=to_ms).contains(at_ms));
-    ends.sort_unstable();
-    ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
+/// The longest period between `from_at_ms` and `to_at_ms` in which no write was answered.
+pub(crate) fn longest_gap_ms(history: &History, from_at_ms: u64, to_at_ms: u64) -> u64 {
+    let writes = history.operations.iter().filter(|operation| !operation.call.is_read());
+    let answered_writes = writes.filter(|write| write.answered().is_some());
+    let mut times_ms: Vec<u64> =
+        answered_writes.filter_map(|write| write.ended).map(|moment| moment.at_ms).collect();
+    times_ms.extend([from_at_ms, to_at_ms]);
+    times_ms.retain(|at_ms| (from_at_ms..=to_at_ms).contains(at_ms));
+    times_ms.sort_unstable();
+    times_ms.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
 }
 
-/// One client.
+/// A client that makes random calls, one at a time.
 struct Caller {
     requests: Requests,
     chance: Chance,
@@ -190,8 +202,8 @@ struct Caller {
 
 impl Caller {
     fn new(number: ClientNumber, seed: u64, client: Client, shared: Arc<Shared>) -> Caller {
-        let chance = Chance::new(seed, &format!("client {number}"));
-        Caller { requests: Requests::new(number, CLIENTS), chance, client, shared }
+        let rng = Chance::new(seed, &format!("client {number}"));
+        Caller { requests: Requests::new(number, CLIENTS), chance: rng, client, shared }
     }
 
     async fn run(mut self) {
@@ -201,27 +213,27 @@ impl Caller {
         }
     }
 
-    /// Calls once, and writes down what came of it.
+    /// Makes one random call, and records its outcome.
     async fn call(&mut self) {
         let shared = Arc::clone(&self.shared);
-        let (request, call) = self.requests.next(&mut self.chance, &shared.latest_jobs());
-        let client = self.requests.client();
-        let begun = shared.recorder.begin(client, request, call, shared.now_ms());
-        let until = Instant::now() + FULL_PATIENCE;
+        let (request_id, call) = self.requests.next(&mut self.chance, &shared.latest_jobs());
+        let client_number = self.requests.client();
+        let pending_call = shared.recorder.begin(client_number, request_id, call, shared.now_ms());
+        let retry_deadline = Instant::now() + FULL_PATIENCE;
         let (answer, index) = loop {
-            let error = match self.ask(call, request).await {
-                Ok(told) => break told,
+            let error = match self.ask(call, request_id).await {
+                Ok(response) => break response,
                 Err(error) => error,
             };
             match &error {
-                ClientError::Refused(told) => {
-                    let code = told.code.as_deref().unwrap_or_default();
-                    if let Some(refusal) = refusal(code) {
-                        break (Answer::Refused(refusal), None);
+                ClientError::Refused(rejection) => {
+                    let code = rejection.code.as_deref().unwrap_or_default();
+                    if let Some(reason) = refusal(code) {
+                        break (Answer::Refused(reason), None);
                     }
                     assert_eq!(code, ErrorCode::DiskFull.to_string(), "{call:?}: {error:?}");
                     shared.full.fetch_add(1, Ordering::Relaxed);
-                    if Instant::now() < until {
+                    if Instant::now() < retry_deadline {
                         sleep(FULL_PAUSE).await;
                         continue;
                     }
@@ -238,53 +250,62 @@ impl Caller {
                 jobs.push(job);
             }
         }
-        shared.recorder.end(begun, Outcome::Answered { answer, index }, shared.now_ms());
+        shared.recorder.end(pending_call, Outcome::Answered { answer, index }, shared.now_ms());
     }
 
+    /// Sends a call. Returns the answer, and the log index at which the state reflects it.
     async fn ask(
         &self,
         call: Call,
-        request: Option<u128>,
+        request_id: Option<u128>,
     ) -> Result<(Answer, Option<u64>), ClientError> {
-        let id = || bytes::Bytes::from(request.unwrap_or(0).to_be_bytes().to_vec());
+        let id_bytes = || bytes::Bytes::from(request_id.unwrap_or(0).to_be_bytes().to_vec());
         let client = &self.client;
         match call {
-            Call::Submit(body) => {
-                let rest = work(&self.shared.witness, body);
-                client.submit(submit(request.unwrap_or(0), body, rest)).await.map(submitted)
+            Call::Submit(file_number) => {
+                let fields = work(&self.shared.witness, file_number);
+                client
+                    .submit(submit(request_id.unwrap_or(0), file_number, fields))
+                    .await
+                    .map(submitted)
             }
             Call::Cancel(job_id) => {
-                let request = v1::CancelRequest { request_id: id(), job_id, ..Default::default() };
+                let request =
+                    v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
                 client.cancel(request).await.map(changed)
             }
             Call::Hold(job_id) => {
-                let request = v1::HoldRequest { request_id: id(), job_id, reason: "test".into() };
+                let request =
+                    v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
                 client.hold(request).await.map(changed)
             }
-            Call::Release(job_id) => {
-                client.release(v1::ReleaseRequest { request_id: id(), job_id }).await.map(changed)
-            }
+            Call::Release(job_id) => client
+                .release(v1::ReleaseRequest { request_id: id_bytes(), job_id })
+                .await
+                .map(changed),
             Call::Show(job_id) => client.job(v1::GetJobRequest { job_id }).await.map(shown),
         }
     }
 }
 
-fn submit(request: u128, body: u64, rest: String) -> v1::SubmitRequest {
-    let request_id = bytes::Bytes::from(request.to_be_bytes().to_vec());
-    let spec = format!("name: job-{body}\n{rest}");
+/// Builds the request for a job that is named after `file_number`. `fields` is the rest of its job
+/// file.
+fn submit(request_id: u128, file_number: u64, fields: String) -> v1::SubmitRequest {
+    let request_id = bytes::Bytes::from(request_id.to_be_bytes().to_vec());
+    let spec = format!("name: job-{file_number}\n{fields}");
     let submit_dir = "/".to_string();
     v1::SubmitRequest { request_id, spec, submit_dir, ..Default::default() }
 }
 
-/// What a job does: it holds a lock of its GPU, and tells if somebody else does. Locks go with
-/// the process, however it ends.
-fn work(witness: &Path, body: u64) -> String {
-    let folder = witness.display();
+/// The command and resources of a random job. It locks a file named after its GPU, and records a
+/// conflict if another job has that lock. The kernel releases the lock however the process exits.
+fn work(gpu_lock_dir: &Path, file_number: u64) -> String {
+    let dir = gpu_lock_dir.display();
     let command = format!(
-        "exec 9>{folder}/$CUDA_VISIBLE_DEVICES; flock -n 9 || echo $YARD_JOB_ID >>{folder}/twice; \
+        "exec 9>{dir}/$CUDA_VISIBLE_DEVICES; flock -n 9 || echo $YARD_JOB_ID >>{dir}/twice; \
          exec sleep 0.05"
     );
-    let gpus = if moves(body) { 1 } else { GPUS + 1 };
+    let gpus = if moves(file_number) { 1 } else { GPUS + 1 };
     let resources = format!("resources: {{ gpus: {gpus}, cpus: 0.1, memory: 32MiB }}\n");
     format!("command: {command:?}\n{resources}")
 }

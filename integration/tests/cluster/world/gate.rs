@@ -1,68 +1,69 @@
-//! Jobs that a test holds in its hand: they write down who they are, and end when told, as told.
+//! Jobs whose end the test controls: each rank records its PID, and waits until the test opens the
+//! gate and gives it an exit code.
 
 use super::process::{Process, await_pids};
 use super::{Cluster, Home};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A job that waits behind a gate.
+/// A gate at which the ranks of a job wait.
 pub(crate) struct Gate {
     folder: PathBuf,
 }
 
 impl Gate {
-    /// A closed one. `name` is unique within the test.
+    /// Creates a closed gate. `name` must be unique within the test.
     pub(crate) fn new(cluster: &Cluster, name: &str) -> Gate {
         Gate::at(&cluster.home, name)
     }
 
-    /// A closed one in a home.
+    /// Like [`Gate::new`], for a test that has no [`Cluster`].
     pub(crate) fn at(home: &Home, name: &str) -> Gate {
-        let folder = home.path(&format!("gate-{name}"));
-        fs::create_dir(&folder).expect("a folder can be made");
-        Gate { folder }
+        let directory = home.path(&format!("gate-{name}"));
+        fs::create_dir(&directory).expect("a directory can be created");
+        Gate { folder: directory }
     }
 
-    /// Where it is: a job in an image must be shown it.
+    /// The gate's directory. A job that runs in an image must mount it.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The command for `bash -c`: each start of a rank adds a line with its id to the file of the
-    /// rank; it ends with the code that it finds in the gate.
+    /// The script for `bash -c`. Each time that a rank starts, it appends its PID to the file named
+    /// after its rank number. It then waits for the gate to open, and exits with the given code.
     pub(crate) fn script(&self) -> String {
-        let folder = self.folder.display();
+        let dir = self.folder.display();
         format!(
-            "echo $$ >> {folder}/$YARD_RANK; \
-             until [ -s {folder}/open ]; do sleep 0.1; done; exit $(cat {folder}/open)"
+            "echo $$ >> {dir}/$YARD_RANK; \
+             until [ -s {dir}/open ]; do sleep 0.1; done; exit $(cat {dir}/open)"
         )
     }
 
-    /// Submits it as a small job, with further flags.
+    /// Submits the script as a small job, with additional flags. Returns the job's id.
     pub(crate) fn submit(&self, cluster: &Cluster, flags: &[&str]) -> u64 {
         let script = self.script();
         cluster.submit(&[flags, &["--", "bash", "-c", &script]].concat())
     }
 
-    /// Ids of all starts of a rank; waits until there are so many.
+    /// Waits until a rank has started at least `count` times. Returns the PID of each start.
     pub(crate) fn starts(&self, rank: u32, count: usize) -> Vec<i32> {
         await_pids(&self.folder.join(rank.to_string()), count)
     }
 
-    /// The only process that a rank ever had.
+    /// Waits until a rank has started, and returns its process.
     ///
     /// # Panics
-    /// If it was started again, or has ended.
+    /// If the rank was started more than once, or has exited.
     pub(crate) fn only_process(&self, rank: u32) -> Process {
         let pids = self.starts(rank, 1);
         assert_eq!(pids.len(), 1, "rank {rank} was started again: {pids:?}");
         Process::find(pids[0]).unwrap_or_else(|| panic!("rank {rank} has ended"))
     }
 
-    /// Lets the ranks end with this code.
-    pub(crate) fn open(&self, code: u8) {
-        let part = self.folder.join("open.part");
-        fs::write(&part, format!("{code}\n")).expect("a file can be written");
-        fs::rename(part, self.folder.join("open")).expect("a file can be renamed");
+    /// Opens the gate: the ranks exit with `exit_code`.
+    pub(crate) fn open(&self, exit_code: u8) {
+        let temp_file = self.folder.join("open.part");
+        fs::write(&temp_file, format!("{exit_code}\n")).expect("a file can be written");
+        fs::rename(temp_file, self.folder.join("open")).expect("a file can be renamed");
     }
 }

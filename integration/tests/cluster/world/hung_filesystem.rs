@@ -1,4 +1,5 @@
-//! A file system that hangs: what waits for it cannot be ended, until it is aborted.
+//! A FUSE file system that hangs. A process that waits for it cannot be killed until the file
+//! system is aborted.
 
 use super::guard::Guard;
 use super::private_folder;
@@ -10,75 +11,95 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-/// One that takes every request and answers none, but the first, which the kernel waits for before
-/// it sends any.
+/// A mounted file system that reads every request, but answers only `FUSE_INIT`. The kernel sends
+/// no other request before that answer.
 pub(crate) struct HungFilesystem {
     folder: tempfile::TempDir,
-    /// The file by which the kernel gives the file system up.
+    /// The file in `fusectl` that aborts the connection when it is written to.
     abort: PathBuf,
     asked: Arc<AtomicBool>,
     server: Option<JoinHandle<()>>,
     _guard: Guard,
 }
 
-/// Mounts by the program, which gets the device, if there is one, as its standard input.
-fn mount(kind: &str, options: &str, at: &Path, device: Option<&File>) -> bool {
+/// Runs `mount`, and returns whether it succeeded. A FUSE `device` is passed as its stdin.
+fn mount(fs_type: &str, options: &str, mount_point: &Path, device: Option<&File>) -> bool {
     let mut command = Command::new("mount");
-    command.args(["-i", "-t", kind, "-o", options, kind]).arg(at).stderr(Stdio::null());
+    command
+        .args(["-i", "-t", fs_type, "-o", options, fs_type])
+        .arg(mount_point)
+        .stderr(Stdio::null());
     if let Some(device) = device {
         command.stdin(device.try_clone().expect("a file can be cloned"));
     }
     command.status().expect("mount is installed").success()
 }
 
-/// The number of the device that is mounted there. Nobody may ask the file system itself.
-fn number_of(at: &Path) -> String {
+/// The minor device number of a mount, which names its FUSE connection. It comes from `mountinfo`,
+/// because `stat` on the file system would hang.
+fn number_of(mount_point: &Path) -> String {
+    const DEVICE_FIELD: usize = 2;
+    const MOUNT_POINT_FIELD: usize = 4;
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mounts can be read");
-    let mut lines = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-    let line = lines.find(|words| Path::new(words[4]) == at).expect("it is mounted");
-    line[2].split_once(':').expect("a device has two numbers").1.to_string()
+    let mut rows = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
+    let fields = rows.find(|fields| Path::new(fields[MOUNT_POINT_FIELD]) == mount_point);
+    let fields = fields.expect("the file system is mounted");
+    let (_major, minor) = fields[DEVICE_FIELD].split_once(':').expect("a device has two numbers");
+    minor.to_string()
 }
 
 impl HungFilesystem {
-    /// Mounts one.
+    /// Mounts the file system in a new temporary directory. Needs root.
     pub(crate) fn mount() -> HungFilesystem {
         super::need_root();
         let device = File::options().read(true).write(true).open("/dev/fuse");
         let device = device.expect("this test needs FUSE: modprobe fuse");
-        let folder = tempfile::Builder::new().prefix("yard-silence-").tempdir();
-        let folder = folder.expect("a folder can be made");
-        let guard = Guard::of_mounts(folder.path().as_os_str());
-        let place = folder.path().join("place");
-        let control = folder.path().join("control");
-        [&place, &control].into_iter().for_each(|path| private_folder(path));
+        let directory = tempfile::Builder::new().prefix("yard-silence-").tempdir();
+        let directory = directory.expect("a directory can be created");
+        let guard = Guard::of_mounts(directory.path().as_os_str());
+        let mount_point = directory.path().join("place");
+        let control_dir = directory.path().join("control");
+        [&mount_point, &control_dir].into_iter().for_each(|path| private_folder(path));
         let options = "fd=0,rootmode=40000,user_id=0,group_id=0";
-        assert!(mount("fuse", options, &place, Some(&device)), "this test needs to mount FUSE");
-        let abort = control.join(number_of(&place)).join("abort");
-        let asked = Arc::new(AtomicBool::new(false));
+        assert!(
+            mount("fuse", options, &mount_point, Some(&device)),
+            "this test needs to mount FUSE"
+        );
+        let abort_file = control_dir.join(number_of(&mount_point)).join("abort");
+        let has_pending_request = Arc::new(AtomicBool::new(false));
         let server = {
-            let asked = Arc::clone(&asked);
-            std::thread::spawn(move || serve(device, &asked))
+            let has_pending_request = Arc::clone(&has_pending_request);
+            std::thread::spawn(move || serve(device, &has_pending_request))
         };
-        let silence = HungFilesystem { folder, abort, asked, server: Some(server), _guard: guard };
-        let controls = mount("fusectl", "rw", &control, None);
-        assert!(controls && silence.abort.exists(), "a file system that is there can be aborted");
-        silence
+        let filesystem = HungFilesystem {
+            folder: directory,
+            abort: abort_file,
+            asked: has_pending_request,
+            server: Some(server),
+            _guard: guard,
+        };
+        let is_control_mounted = mount("fusectl", "rw", &control_dir, None);
+        assert!(
+            is_control_mounted && filesystem.abort.exists(),
+            "fusectl must provide the abort file"
+        );
+        filesystem
     }
 
-    /// A file on it. Whoever opens it waits.
+    /// The path of a file on this file system. Opening it blocks.
     pub(crate) fn file(&self) -> PathBuf {
         self.folder.path().join("place/file")
     }
 
-    /// Whether somebody waits: only then can it not be killed any more.
+    /// Whether the server has read a request. Only from then on is the waiting process unkillable.
     pub(crate) fn is_asked(&self) -> bool {
         self.asked.load(Ordering::Relaxed)
     }
 
-    /// The kernel is told that nobody will ever answer: what waits fails.
+    /// Aborts the FUSE connection, so that all waiting requests fail.
     pub(crate) fn abort(&mut self) {
         let Some(server) = self.server.take() else { return };
-        // The server holds the device until then: without this word it would be waited for forever.
+        // The server thread reads from the device until the abort, so joining it first would hang.
         fs::write(&self.abort, "1").expect("the file system can be aborted");
         let _ = server.join();
     }
@@ -89,30 +110,37 @@ impl Drop for HungFilesystem {
         if self.abort.exists() {
             self.abort();
         }
-        for part in ["control", "place"] {
-            let _ = Command::new("umount").arg("-l").arg(self.folder.path().join(part)).status();
+        for mount_name in ["control", "place"] {
+            let _ =
+                Command::new("umount").arg("-l").arg(self.folder.path().join(mount_name)).status();
         }
     }
 }
 
-/// Until the kernel gives it up.
-fn serve(mut device: File, asked: &AtomicBool) {
-    const INIT: u32 = 26;
+/// Reads requests until the connection is aborted, and answers only `FUSE_INIT`.
+fn serve(mut device: File, has_pending_request: &AtomicBool) {
+    const FUSE_INIT: u32 = 26;
+    const INIT_REPLY_BYTES: u32 = 80;
+    // The request header starts with its length, opcode and id.
+    const OPCODE: std::ops::Range<usize> = 4..8;
+    const REQUEST_ID: std::ops::Range<usize> = 8..16;
     let mut request = vec![0; 256 * 1024];
     while let Ok(len) = device.read(&mut request) {
-        if len < 16 || request[4..8] != INIT.to_ne_bytes() {
-            asked.store(true, Ordering::Relaxed);
+        if len < REQUEST_ID.end || request[OPCODE] != FUSE_INIT.to_ne_bytes() {
+            has_pending_request.store(true, Ordering::Relaxed);
             continue;
         }
-        // Head: length, no error, which request. Then version 7.31, no features, small sizes.
-        let mut answer = Vec::new();
-        answer.extend(80u32.to_ne_bytes());
-        answer.extend(0u32.to_ne_bytes());
-        answer.extend(&request[8..16]);
-        for word in [7u32, 31, 65_536, 0, 12 | 9 << 16, 65_536, 1, 1] {
-            answer.extend(word.to_ne_bytes());
+        // `fuse_out_header`: the length, no error, and the request's id.
+        let mut reply = Vec::new();
+        reply.extend(INIT_REPLY_BYTES.to_ne_bytes());
+        reply.extend(0u32.to_ne_bytes());
+        reply.extend(&request[REQUEST_ID]);
+        // `fuse_init_out`: version 7.31, 64 KiB of readahead, no flags, 12 background requests with
+        // congestion at 9, writes of 64 KiB, a time granularity of 1 ns, and 1 page per request.
+        for field in [7u32, 31, 65_536, 0, 12 | 9 << 16, 65_536, 1, 1] {
+            reply.extend(field.to_ne_bytes());
         }
-        answer.resize(80, 0);
-        device.write_all(&answer).expect("the kernel waits for this");
+        reply.resize(INIT_REPLY_BYTES as usize, 0);
+        device.write_all(&reply).expect("the kernel waits for this");
     }
 }

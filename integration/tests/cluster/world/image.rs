@@ -1,4 +1,4 @@
-//! Container images that a test makes itself, as the OCI image specification has them.
+//! Builds OCI container images in memory, for tests.
 
 use crate::chance::Chance;
 use flate2::Compression;
@@ -12,26 +12,30 @@ use std::sync::Arc;
 use tar::{Builder, EntryType, Header};
 use yard_runtime::digest::{Sha256, hex};
 
-/// What all kinds of documents and layers begin with.
+/// The prefix of all OCI media types.
 const OCI: &str = "application/vnd.oci.image";
-/// That of busybox-static: it needs no library.
+/// The program from Debian's busybox-static, which needs no shared library.
 const BUSYBOX: &str = "/bin/busybox";
 
-/// Bytes with their digest.
+/// A content-addressed part of an image: a layer, configuration, manifest or index.
 #[derive(Clone)]
 pub(crate) struct Blob {
     pub(crate) bytes: Arc<Vec<u8>>,
-    /// With `sha256:`.
+    /// The digest, including the prefix `sha256:`.
     pub(crate) digest: String,
     kind: String,
 }
 
 impl Blob {
-    fn new(kind: &str, bytes: Vec<u8>) -> Blob {
-        Blob { digest: digest(&bytes), bytes: Arc::new(bytes), kind: format!("{OCI}.{kind}") }
+    fn new(media_subtype: &str, bytes: Vec<u8>) -> Blob {
+        Blob {
+            digest: digest(&bytes),
+            bytes: Arc::new(bytes),
+            kind: format!("{OCI}.{media_subtype}"),
+        }
     }
 
-    /// The digits of its digest.
+    /// The digest's hexadecimal digits, without the prefix.
     pub(crate) fn hex(&self) -> &str {
         self.digest.trim_start_matches("sha256:")
     }
@@ -47,13 +51,15 @@ fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex(&hash.finish()))
 }
 
-fn document(kind: &str, mut value: Value) -> Blob {
+/// Builds a manifest or an index: JSON with a schema version and its own media type.
+fn document(media_subtype: &str, mut value: Value) -> Blob {
     value["schemaVersion"] = 2.into();
-    value["mediaType"] = format!("{OCI}.{kind}").into();
-    Blob::new(kind, value.to_string().into_bytes())
+    value["mediaType"] = format!("{OCI}.{media_subtype}").into();
+    Blob::new(media_subtype, value.to_string().into_bytes())
 }
 
-/// The files of one layer, root's unless it is said. Paths have no slash in front.
+/// Builds the tar archive of one layer. Entries belong to root by default. Paths have no leading
+/// slash.
 pub(crate) struct Layer(Builder<Vec<u8>>);
 
 impl Layer {
@@ -61,51 +67,51 @@ impl Layer {
         Layer(Builder::new(Vec::new()))
     }
 
-    /// BusyBox with all of its programs, and no bash.
+    /// A layer with BusyBox and links for all of its applets. It has no bash.
     pub(crate) fn busybox() -> Layer {
         let program = fs::read(BUSYBOX).expect("install busybox-static");
-        let names = tool(BUSYBOX, &["--list"]);
+        let applets = tool(BUSYBOX, &["--list"]);
         let layer = Layer::new().directory("bin", 0o755).directory("root", 0o700);
         let layer = layer.file("bin/busybox", 0o755, program).directory("etc", 0o755);
         let layer = layer.text("etc/passwd", "root:x:0:0::/root:/bin/sh\n");
-        let names = names.lines().filter(|name| *name != "busybox");
-        names.fold(layer, |layer, name| layer.link(&format!("bin/{name}"), "busybox"))
+        let applets = applets.lines().filter(|applet| *applet != "busybox");
+        applets.fold(layer, |layer, applet| layer.link(&format!("bin/{applet}"), "busybox"))
     }
 
     pub(crate) fn file(self, path: &str, mode: u32, bytes: impl AsRef<[u8]>) -> Layer {
         self.file_of(0, path, mode, bytes.as_ref())
     }
 
-    /// A file whose user and group have this number.
+    /// Adds a file whose uid and gid are `owner`.
     pub(crate) fn file_of(mut self, owner: u64, path: &str, mode: u32, bytes: &[u8]) -> Layer {
         let mut header = header(EntryType::Regular, mode, bytes.len());
         header.set_uid(owner);
         header.set_gid(owner);
-        self.0.append_data(&mut header, path, bytes).expect("the path is legal");
+        self.0.append_data(&mut header, path, bytes).expect("the path is valid");
         self
     }
 
-    /// A file that all may read.
+    /// Adds a world-readable text file.
     pub(crate) fn text(self, path: &str, text: &str) -> Layer {
         self.file(path, 0o644, text)
     }
 
-    /// A file of so many bytes that no compression makes shorter.
+    /// Adds a file of `len` incompressible bytes.
     pub(crate) fn noise(self, path: &str, len: usize) -> Layer {
-        let mut chance = Chance::new(0, path);
-        self.file(path, 0o644, (0..len).map(|_| chance.next() as u8).collect::<Vec<_>>())
+        let mut rng = Chance::new(0, path);
+        self.file(path, 0o644, (0..len).map(|_| rng.next() as u8).collect::<Vec<_>>())
     }
 
     pub(crate) fn directory(self, path: &str, mode: u32) -> Layer {
         self.directory_of(0, path, mode)
     }
 
-    /// One whose user and group have another number.
+    /// Adds a directory whose uid and gid are `owner`.
     pub(crate) fn directory_of(mut self, owner: u64, path: &str, mode: u32) -> Layer {
         let mut header = header(EntryType::Directory, mode, 0);
         header.set_uid(owner);
         header.set_gid(owner);
-        self.0.append_data(&mut header, path, &[][..]).expect("the path is legal");
+        self.0.append_data(&mut header, path, &[][..]).expect("the path is valid");
         self
     }
 
@@ -113,19 +119,19 @@ impl Layer {
         self.link_of(EntryType::Symlink, path, target)
     }
 
-    /// Another name of a file of this layer or a lower one.
+    /// Adds a hard link to a file of this layer or a lower one.
     pub(crate) fn hard_link(self, path: &str, target: &str) -> Layer {
         self.link_of(EntryType::Link, path, target)
     }
 
     fn link_of(mut self, kind: EntryType, path: &str, target: &str) -> Layer {
-        self.0.append_link(&mut header(kind, 0o755, 0), path, target).expect("the path is legal");
+        self.0.append_link(&mut header(kind, 0o755, 0), path, target).expect("the path is valid");
         self
     }
 
-    /// As an archive.
+    /// Finishes the uncompressed archive.
     pub(crate) fn tar(self) -> Vec<u8> {
-        self.0.into_inner().expect("it is in memory")
+        self.0.into_inner().expect("writing to memory succeeds")
     }
 }
 
@@ -140,19 +146,20 @@ fn header(kind: EntryType, mode: u32, len: usize) -> Header {
     header
 }
 
-/// An image for one processor.
+/// An image for one CPU architecture.
 #[derive(Clone)]
 pub(crate) struct Image {
-    /// The lowest first.
+    /// The layers, lowest first.
     pub(crate) layers: Vec<Blob>,
-    /// The digests of their archives.
+    /// The digests of the layers' uncompressed archives.
     diff_ids: Vec<String>,
     config: Value,
     architecture: &'static str,
 }
 
 impl Image {
-    /// One for this machine, without a layer yet.
+    /// An image for this machine's architecture, without layers. Fails the test unless it runs as
+    /// root, which running an image requires.
     pub(crate) fn empty() -> Image {
         super::need_root();
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -163,22 +170,23 @@ impl Image {
         Image::empty().with(Layer::busybox())
     }
 
-    /// BusyBox, and this word in the file `/name`.
+    /// A BusyBox image whose file `/name` contains `name`.
     pub(crate) fn named(name: &str) -> Image {
         Image::busybox().with(Layer::new().text("name", &format!("{name}\n")))
     }
 
+    /// Adds a layer, compressed with gzip.
     pub(crate) fn with(mut self, layer: Layer) -> Image {
         let tar = layer.tar();
-        let mut packer = GzEncoder::new(Vec::new(), Compression::fast());
-        packer.write_all(&tar).expect("it is in memory");
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&tar).expect("writing to memory succeeds");
         self.diff_ids.push(digest(&tar));
-        let packed = packer.finish().expect("it is in memory");
-        self.layers.push(Blob::new("layer.v1.tar+gzip", packed));
+        let compressed = encoder.finish().expect("writing to memory succeeds");
+        self.layers.push(Blob::new("layer.v1.tar+gzip", compressed));
         self
     }
 
-    /// With an archive as it is: a large one takes too long to compress.
+    /// Adds an uncompressed layer, for archives that would take too long to compress.
     pub(crate) fn with_tar(mut self, tar: Vec<u8>) -> Image {
         let layer = Blob::new("layer.v1.tar", tar);
         self.diff_ids.push(layer.digest.clone());
@@ -186,12 +194,12 @@ impl Image {
         self
     }
 
-    /// With `Env`, `User` and the like.
+    /// Sets the runtime configuration, such as `Env` and `User`.
     pub(crate) fn configured(self, config: Value) -> Image {
         Image { config, ..self }
     }
 
-    /// For a processor that runs no test.
+    /// Changes the architecture to one on which the tests never run.
     pub(crate) fn foreign(self) -> Image {
         Image { architecture: "s390x", ..self }
     }
@@ -212,40 +220,46 @@ impl Image {
         document("manifest.v1+json", manifest)
     }
 
-    /// All that its manifest names.
+    /// All blobs that the manifest refers to: the configuration and the layers.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
         std::iter::once(self.config()).chain(self.layers.iter().cloned()).collect()
     }
 
-    /// What names images for several processors.
+    /// Builds a multi-architecture index of the images.
     pub(crate) fn index(images: &[&Image]) -> Blob {
-        let listed = |image: &&Image| {
+        let index_entry = |image: &&Image| {
             let mut descriptor = image.manifest().descriptor();
             descriptor["platform"] = json!({"architecture": image.architecture, "os": "linux"});
             descriptor
         };
-        let manifests: Vec<Value> = images.iter().map(listed).collect();
+        let manifests: Vec<Value> = images.iter().map(index_entry).collect();
         document("index.v1+json", json!({ "manifests": manifests }))
     }
 
-    /// Writes it to a directory as an image layout. Returns its reference.
-    pub(crate) fn write_layout(&self, at: &Path) -> String {
-        let blobs = at.join("blobs/sha256");
-        fs::create_dir_all(&blobs).expect("a folder can be made");
+    /// Writes the image to a directory as an OCI image layout. Returns its reference.
+    pub(crate) fn write_layout(&self, directory: &Path) -> String {
+        let blob_dir = directory.join("blobs/sha256");
+        fs::create_dir_all(&blob_dir).expect("a directory can be created");
         for blob in self.blobs().into_iter().chain([self.manifest()]) {
-            fs::write(blobs.join(blob.hex()), &*blob.bytes).expect("there is room");
+            fs::write(blob_dir.join(blob.hex()), &*blob.bytes).expect("a file can be written");
         }
-        fs::write(at.join("index.json"), &*Image::index(&[self]).bytes).expect("there is room");
+        fs::write(directory.join("index.json"), &*Image::index(&[self]).bytes)
+            .expect("a file can be written");
         let version = json!({"imageLayoutVersion": "1.0.0"}).to_string();
-        fs::write(at.join("oci-layout"), version).expect("there is room");
-        format!("oci:{}", at.display())
+        fs::write(directory.join("oci-layout"), version).expect("a file can be written");
+        format!("oci:{}", directory.display())
     }
 }
 
-/// Runs a program of the machine, which must succeed. Returns what it printed.
-pub(crate) fn tool(program: &str, words: &[&str]) -> String {
-    let ran = Command::new(program).args(words).output();
-    let ran = ran.unwrap_or_else(|error| panic!("{program}: {error}; scripts/test installs it"));
-    assert!(ran.status.success(), "{program} {words:?}: {}", String::from_utf8_lossy(&ran.stderr));
-    String::from_utf8_lossy(&ran.stdout).into_owned()
+/// Runs a system program, which must succeed. Returns its stdout.
+pub(crate) fn tool(program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).output();
+    let output =
+        output.unwrap_or_else(|error| panic!("{program}: {error}; scripts/test installs it"));
+    assert!(
+        output.status.success(),
+        "{program} {args:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }

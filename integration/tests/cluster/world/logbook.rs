@@ -1,7 +1,7 @@
-//! The logs that members kept on their disks, read after the fact and told in the words of the
-//! model.
+//! Reads a coordinator's Raft log from its disk, and converts it to the records that the model in
+//! `yard_integration::model` replays.
 //!
-//! A member may run meanwhile: its folder is copied first, as a crash would leave it.
+//! The coordinator may still be running: its files are copied first, as a crash would leave them.
 
 use crate::teller::Teller;
 use std::collections::BTreeMap;
@@ -16,70 +16,73 @@ use yard_core::command::{Actor, Cluster, Command, Envelope, Stamp};
 use yard_core::state::State;
 use yard_integration::model::Record;
 
-/// Bytes of entries that are read at a time.
+/// The most bytes of entries that one read returns.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// A log from its first entry on, by index.
+/// A complete Raft log, by index.
 pub(crate) type Logbook = BTreeMap<u64, Entry>;
 
-/// Reads the log of a member. `copy`: a folder that does not exist yet.
+/// Reads the log in a coordinator's data directory. The files are copied to `copy_dir`, which must
+/// not exist yet.
 ///
 /// # Panics
-/// If the folder is damaged, or its log does not begin at the beginning.
-pub(crate) async fn read(folder: &Path, copy: &Path) -> Logbook {
-    let data = copy.join("data");
-    fs::create_dir_all(&data).expect("a folder can be made");
-    for entry in fs::read_dir(folder.join("data")).expect("it has data") {
-        let from = entry.expect("it can be listed").path();
-        // What the member writes for a moment may be gone by now.
-        let _ = fs::copy(&from, data.join(from.file_name().expect("it has a name")));
+/// If the files are damaged, or the log was compacted.
+pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> Logbook {
+    let store_dir = copy_dir.join("data");
+    fs::create_dir_all(&store_dir).expect("a directory can be created");
+    for entry in fs::read_dir(data_dir.join("data")).expect("the store exists") {
+        let source = entry.expect("the store can be listed").path();
+        // A temporary file of the coordinator may have been deleted by now.
+        let _ = fs::copy(&source, store_dir.join(source.file_name().expect("a file has a name")));
     }
-    let known = resident(folder).expect("it is a member's");
+    let stored_ids = resident(data_dir).expect("the directory is a coordinator's");
     let identity = Identity {
-        cluster: known.cluster.expect("its certificate tells"),
+        cluster: stored_ids.cluster.expect("the certificate has the id"),
         incarnation: Incarnation(1),
-        member: known.member.expect("its certificate tells"),
+        member: stored_ids.member.expect("the certificate has the id"),
     };
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
-    let store = Store::open(&env, &data, identity).await;
+    let store = Store::open(&env, &store_dir, identity).await;
     let Store { log, snapshots, promises, reserve, writer, guard } =
-        store.unwrap_or_else(|error| panic!("{}: {error:?}", folder.display()));
-    let (purged, last) = log.ends();
+        store.unwrap_or_else(|error| panic!("{}: {error:?}", data_dir.display()));
+    let (purged, last_position) = log.ends();
     assert_eq!(purged, None, "the beginning of the log is in a snapshot");
-    let end = LogIndex(last.map_or(0, |last| last.index.0) + 1);
-    let mut book = Logbook::new();
-    let mut next = LogIndex(1);
-    while next < end {
-        let entries = log.read(next, end, READ_BYTES_MAX).await.expect("it can be read");
-        assert!(!entries.is_empty(), "entry {next} is there");
+    let end_index = LogIndex(last_position.map_or(0, |position| position.index.0) + 1);
+    let mut entries_by_index = Logbook::new();
+    let mut next_index = LogIndex(1);
+    while next_index < end_index {
+        let entries =
+            log.read(next_index, end_index, READ_BYTES_MAX).await.expect("the log can be read");
+        assert!(!entries.is_empty(), "entry {next_index} is missing");
         for entry in entries {
-            next = LogIndex(entry.position.index.0 + 1);
-            book.insert(entry.position.index.0, entry);
+            next_index = LogIndex(entry.position.index.0 + 1);
+            entries_by_index.insert(entry.position.index.0, entry);
         }
     }
     drop((log, snapshots, promises, reserve));
     writer.await;
     drop(guard);
-    book
+    entries_by_index
 }
 
-/// The first entry up to an index that two members do not have in common.
-pub(crate) fn differ(one: &Logbook, other: &Logbook, upto: u64) -> Option<u64> {
-    (1..=upto).find(|index| {
-        let one = one.get(index);
-        let other = other.get(index);
-        one.is_none() || one != other
+/// The first index up to `last_index` at which two logs differ, or at which an entry is missing.
+pub(crate) fn differ(log: &Logbook, other_log: &Logbook, last_index: u64) -> Option<u64> {
+    (1..=last_index).find(|index| {
+        let entry = log.get(index);
+        entry.is_none() || entry != other_log.get(index)
     })
 }
 
-/// Applies a log, and tells it in the words of the model.
-pub(crate) fn tell(book: &Logbook, upto: u64) -> Vec<Record> {
+/// Applies the entries up to `last_index` to a new state, and returns the model's records for them.
+pub(crate) fn tell(log: &Logbook, last_index: u64) -> Vec<Record> {
     let mut state = State::default();
-    let mut teller = Teller::default();
-    for (index, entry) in book.range(..=upto) {
+    let mut converter = Teller::default();
+    for (index, entry) in log.range(..=last_index) {
         let mut commands: Vec<(Envelope, Command)> = match &entry.payload {
             Payload::Blank | Payload::Members(_) => Vec::new(),
-            Payload::Commands(bytes) => minicbor::decode(bytes).expect("it is a list of commands"),
+            Payload::Commands(bytes) => {
+                minicbor::decode(bytes).expect("the payload is a list of commands")
+            }
         };
         if let Payload::Members(members) = &entry.payload {
             let stamp = Stamp { cluster_ms: state.now_ms(), wall_ms: state.clock.wall_ms };
@@ -91,9 +94,9 @@ pub(crate) fn tell(book: &Logbook, upto: u64) -> Vec<Record> {
         }
         for (envelope, command) in &commands {
             let applied = state.apply(LogIndex(*index), envelope, command);
-            teller.tell(*index, envelope, command, &applied);
+            converter.tell(*index, envelope, command, &applied);
         }
     }
     assert_eq!(state.check(), []);
-    teller.into_records()
+    converter.into_records()
 }

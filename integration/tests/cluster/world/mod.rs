@@ -1,5 +1,5 @@
-//! The fixture: a folder with its own home, configuration and data, and a cluster in it that ends
-//! with the test.
+//! Test fixtures. The main ones are [`Home`], a temporary home directory with its own configuration
+//! and data, and [`Cluster`], a cluster in such a home. Both are removed when the test ends.
 
 pub(crate) mod clients;
 pub(crate) mod gate;
@@ -28,22 +28,24 @@ use std::time::{Duration, Instant};
 use yard::{Ran, Yard};
 use yard_integration::NEXT_VERSION_MARK;
 
-/// Only catches hangs: with five tests on two cores, a `pip install` alone can take a minute.
+/// How long a test waits for a condition or a command. It only catches hangs: with five tests on
+/// two cores, a `pip install` alone can take a minute.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(240);
-/// Between two looks at a condition.
+/// The shortest pause between two checks of a condition.
 const LOOK: Duration = Duration::from_millis(10);
 /// The longest pause between two checks of a condition.
 const LOOK_MAX: Duration = Duration::from_millis(250);
-/// Only system directories, so that no test depends on the developer's pyenv or conda.
+/// The `PATH` for `yard`. It has only system directories, so that no test depends on the
+/// developer's pyenv or conda.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// What `yard dev` calls the first process.
+/// The name that `yard dev` gives to the first coordinator's daemon and files.
 pub(crate) const COORDINATOR: &str = "coordinator";
-/// Ports that tests use: above those of `yard dev`, below those that the kernel hands out.
+/// The ports that tests use: above those of `yard dev`, and below the kernel's ephemeral ports.
 const PORTS: std::ops::Range<u16> = 17_100..18_100;
-/// Where a port is reserved, so that two tests never mean the same one: another address of
-/// loopback, which nobody else uses.
+/// A test reserves a port number by listening on it at this otherwise unused loopback address. So
+/// two tests never choose the same port.
 const RESERVE: Ipv4Addr = Ipv4Addr::new(127, 0, 77, 1);
-/// What a job asks for that must find room beside others.
+/// Resource flags for a small job, so that many jobs fit on one node.
 pub(crate) const SMALL: [&str; 4] = ["--cpus", "0.1", "--memory", "32MiB"];
 
 /// Fails the test unless it runs as root.
@@ -53,11 +55,11 @@ pub(crate) fn need_root() {
 
 /// Fails with a clear message, instead of a timeout, if the system's Python lacks a module.
 pub(crate) fn need_python(modules: &[&str]) {
-    let check = "import importlib.util, sys; \
+    let script = "import importlib.util, sys; \
                  sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))";
-    let status = Command::new("/usr/bin/python3").args(["-c", check]).args(modules).status();
-    let found = status.is_ok_and(|status| status.success());
-    assert!(found, "/usr/bin/python3 needs {modules:?}: run scripts/test");
+    let status = Command::new("/usr/bin/python3").args(["-c", script]).args(modules).status();
+    let has_modules = status.is_ok_and(|status| status.success());
+    assert!(has_modules, "/usr/bin/python3 needs {modules:?}: run scripts/test");
 }
 
 /// The path of a tool that `scripts/test` installs in `target/`. Fails the test if it is missing.
@@ -69,29 +71,30 @@ pub(crate) fn installed(path: &str) -> PathBuf {
     path
 }
 
-/// Waits until `look` finds something.
+/// Calls `poll` until it returns a value. `description` names the awaited condition.
 ///
 /// # Panics
-/// After [`PATIENCE`], with what was awaited.
-pub(crate) fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
+/// After [`HANG_TIMEOUT`], with the description.
+pub(crate) fn await_some<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + PATIENCE;
     loop {
-        let began = Instant::now();
-        if let Some(found) = look() {
-            return found;
+        let started_at = Instant::now();
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(Instant::now() < end, "after {PATIENCE:?} still not: {what}");
-        // A check that starts `yard` is expensive: leave most of the CPU to what is awaited.
-        std::thread::sleep((8 * began.elapsed()).clamp(LOOK, LOOK_MAX));
+        assert!(Instant::now() < deadline, "after {PATIENCE:?} still not: {description}");
+        // A check that starts `yard` is expensive. Sleep eight times as long as it took, to leave
+        // most of the CPU to the cluster.
+        std::thread::sleep((8 * started_at.elapsed()).clamp(LOOK, LOOK_MAX));
     }
 }
 
-/// Waits until something is true.
-pub(crate) fn await_true(what: &str, mut look: impl FnMut() -> bool) {
-    await_some(what, || look().then_some(()));
+/// Polls until `poll` returns true. Panics like [`await_some`].
+pub(crate) fn await_true(description: &str, mut poll: impl FnMut() -> bool) {
+    await_some(description, || poll().then_some(()));
 }
 
-/// A port of loopback that no other test means while this lives.
+/// A loopback port that no other test uses until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(crate) number: u16,
@@ -99,45 +102,46 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// Reserves one. A coordinator that is killed gets it back: in between nobody takes it.
+    /// Reserves a port. It stays reserved while a coordinator is down, so a restart can reuse it.
     pub(crate) fn reserve() -> Port {
         // Tests that start together begin at different numbers.
-        let start = std::process::id() as usize % PORTS.len();
-        let numbers = PORTS.cycle().skip(start).take(PORTS.len());
-        let mut reserved = numbers.filter_map(|number| {
-            let reserved = TcpListener::bind((RESERVE, number)).ok()?;
-            // Free for the cluster itself, too.
+        let offset = std::process::id() as usize % PORTS.len();
+        let numbers = PORTS.cycle().skip(offset).take(PORTS.len());
+        let mut free_ports = numbers.filter_map(|number| {
+            let reservation = TcpListener::bind((RESERVE, number)).ok()?;
+            // The port must also be free at the address that the cluster uses.
             TcpListener::bind((Ipv4Addr::LOCALHOST, number)).ok()?;
-            Some(Port { number, _reserved: reserved })
+            Some(Port { number, _reserved: reservation })
         });
-        reserved.next().expect("a port is free")
+        free_ports.next().expect("a port is free")
     }
 
-    /// As `HOST:PORT`.
+    /// The address, as `HOST:PORT`.
     pub(crate) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.number)
     }
 }
 
-/// Makes a folder that nobody else may enter: `yard` refuses others.
+/// Creates a directory with mode 0700: `yard` refuses directories that other users can access.
 pub(crate) fn private_folder(path: &Path) {
     let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(path).expect("a folder can be made");
+    builder.recursive(true).mode(0o700).create(path).expect("a directory can be created");
 }
 
-/// A folder with everything that a user has.
+/// A temporary home directory, with a user's configuration, data and working directory.
 pub(crate) struct Home {
     folder: tempfile::TempDir,
+    /// The `yard` program that commands in this home run.
     program: PathBuf,
     _guard: Guard,
 }
 
 impl Home {
     pub(crate) fn new() -> Home {
-        // Short: paths of unix sockets have at most 107 bytes.
-        let folder = tempfile::Builder::new().prefix("yard-").tempdir();
-        let folder = folder.expect("a folder can be made");
-        let path = folder.path().to_path_buf();
+        // The name is short, because the path of a Unix socket has at most 107 bytes.
+        let directory = tempfile::Builder::new().prefix("yard-").tempdir();
+        let directory = directory.expect("a directory can be created");
+        let path = directory.path().to_path_buf();
         let program = yard::program();
         let config = path.join("config");
         let data = path.join("data");
@@ -147,14 +151,14 @@ impl Home {
             ("XDG_DATA_HOME", data.as_os_str()),
         ];
         let guard = Guard::of_home(path.as_os_str(), program.as_os_str(), &vars);
-        let home = Home { folder, program, _guard: guard };
-        for part in ["config", "data", "work", "bin"] {
-            private_folder(&home.path(part));
+        let home = Home { folder: directory, program, _guard: guard };
+        for subdirectory in ["config", "data", "work", "bin"] {
+            private_folder(&home.path(subdirectory));
         }
         home
     }
 
-    /// One with a program of its own, which can be replaced while it runs.
+    /// Creates a home with its own copy of `yard`, which [`Home::install`] can replace.
     pub(crate) fn with_program() -> Home {
         let mut home = Home::new();
         home.program = home.path("bin/yard");
@@ -162,75 +166,84 @@ impl Home {
         home
     }
 
-    /// The next version of the program, created on first use.
+    /// The path of a `yard` that acts as the next version: a copy with a marker appended. It is
+    /// created on first use.
     pub(crate) fn next_version(&self) -> PathBuf {
         let path = self.path("bin/yard-next");
         if !path.exists() {
-            // In another process: a file that a fork of this one holds open cannot be executed.
+            // Another process writes the file. If this one did, a concurrent fork could inherit the
+            // open file, and executing it would fail with `ETXTBSY`.
             let script = r#"cp "$0" "$1" && printf %s "$2" >>"$1""#;
-            let to = path.display().to_string();
-            image::tool("sh", &["-c", script, yard::BUILT, &to, NEXT_VERSION_MARK]);
+            let destination = path.display().to_string();
+            image::tool("sh", &["-c", script, yard::BUILT, &destination, NEXT_VERSION_MARK]);
         }
         path
     }
 
-    /// Replaces the program, as a package does: by another file of its name.
+    /// Replaces the home's `yard` by a rename, as a package manager does.
     pub(crate) fn install(&self, program: &Path) {
-        let part = self.path("bin/part");
-        let linked = fs::hard_link(program, &part);
-        linked.or_else(|_| fs::copy(program, &part).map(drop)).expect("a program can be copied");
-        fs::rename(&part, self.path("bin/yard")).expect("a file can be renamed");
-        // Two names of one file are left as they are.
-        let _ = fs::remove_file(part);
+        let temp_path = self.path("bin/part");
+        let link_result = fs::hard_link(program, &temp_path);
+        link_result
+            .or_else(|_| fs::copy(program, &temp_path).map(drop))
+            .expect("a program can be copied");
+        fs::rename(&temp_path, self.path("bin/yard")).expect("a file can be renamed");
+        // If both names were links to the same file, the rename has left both in place.
+        let _ = fs::remove_file(temp_path);
     }
 
-    pub(crate) fn path(&self, part: &str) -> PathBuf {
-        self.folder.path().join(part)
+    /// A path inside the home.
+    pub(crate) fn path(&self, relative_path: &str) -> PathBuf {
+        self.folder.path().join(relative_path)
     }
 
-    /// Where a test puts programs that go before those of the machine.
+    /// A directory that comes first in `PATH`, so that a test can override system programs.
     pub(crate) fn programs(&self) -> PathBuf {
         self.path("programs")
     }
 
-    /// Where jobs are submitted from.
+    /// The working directory of commands, from which jobs are submitted.
     pub(crate) fn work(&self) -> PathBuf {
         self.path("work")
     }
 
-    /// `yard` as the user of this home.
-    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, words: &[S]) -> Yard {
-        self.yard_with(&self.path("config"), words)
+    /// Builds a `yard` command for the user of this home.
+    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> Yard {
+        self.yard_with(&self.path("config"), args)
     }
 
-    /// `yard` with another folder of configuration: another user.
-    pub(crate) fn yard_with<S: AsRef<std::ffi::OsStr>>(&self, config: &Path, words: &[S]) -> Yard {
-        self.yard_by(&self.program, config, words)
+    /// Builds a `yard` command with another configuration directory, and so for another user.
+    pub(crate) fn yard_with<S: AsRef<std::ffi::OsStr>>(
+        &self,
+        config_dir: &Path,
+        args: &[S],
+    ) -> Yard {
+        self.yard_by(&self.program, config_dir, args)
     }
 
-    /// Another version of the program, as the user of this home.
-    pub(crate) fn yard_of<S: AsRef<std::ffi::OsStr>>(&self, program: &Path, words: &[S]) -> Yard {
-        self.yard_by(program, &self.path("config"), words)
+    /// Builds a command with another version of `yard`, for the user of this home.
+    pub(crate) fn yard_of<S: AsRef<std::ffi::OsStr>>(&self, program: &Path, args: &[S]) -> Yard {
+        self.yard_by(program, &self.path("config"), args)
     }
 
     fn yard_by<S: AsRef<std::ffi::OsStr>>(
         &self,
         program: &Path,
-        config: &Path,
-        words: &[S],
+        config_dir: &Path,
+        args: &[S],
     ) -> Yard {
-        let path = format!("{}:{PATH}", self.programs().display());
-        Yard::new(program, words)
-            .env("PATH", Path::new(&path))
+        let search_path = format!("{}:{PATH}", self.programs().display());
+        Yard::new(program, args)
+            .env("PATH", Path::new(&search_path))
             .env("HOME", self.folder.path())
-            .env("XDG_CONFIG_HOME", config)
+            .env("XDG_CONFIG_HOME", config_dir)
             .env("XDG_DATA_HOME", &self.path("data"))
             .directory(&self.work())
     }
 }
 
 impl Drop for Home {
-    /// Kills what is left of this test: a process that was started with a path of this folder.
+    /// Kills leftover processes: those whose command line contains this home's path.
     fn drop(&mut self) {
         for process in process::started_with(self.folder.path()) {
             process.kill();
@@ -238,109 +251,114 @@ impl Drop for Home {
     }
 }
 
-/// A cluster of `yard dev`, with a port of its own.
+/// A cluster that `yard dev` runs, with a reserved port for its coordinator.
 pub(crate) struct Cluster {
     pub(crate) home: Home,
     pub(crate) port: Port,
 }
 
 impl Cluster {
-    /// Starts one with so many nodes. The cluster is made as `yard dev` makes it, but for the
-    /// port: a coordinator that is down for a moment must find its own again, and other tests
-    /// start clusters meanwhile.
+    /// Starts a cluster with `node_count` nodes. It differs from a plain `yard dev` cluster in its
+    /// reserved port, which no other test can take while the coordinator is down.
     ///
     /// The nodes have a lease of one minute, so that a busy machine loses none of them.
-    pub(crate) fn start(nodes: u16) -> Cluster {
-        Cluster::start_with_long_lease(Home::new(), nodes, &[])
+    pub(crate) fn start(node_count: u16) -> Cluster {
+        Cluster::start_with_long_lease(Home::new(), node_count, &[])
     }
 
-    /// Starts one with the default lease of 3 seconds, for tests in which a lease matters.
-    pub(crate) fn start_with_short_lease(nodes: u16) -> Cluster {
-        Cluster::start_in(Home::new(), nodes, "", &[])
+    /// Starts a cluster with the default lease of 3 seconds, for tests in which a lease matters.
+    pub(crate) fn start_with_short_lease(node_count: u16) -> Cluster {
+        Cluster::start_in(Home::new(), node_count, "", &[])
     }
 
-    /// Starts one with further flags of `yard dev`.
-    pub(crate) fn start_with(nodes: u16, flags: &[&str]) -> Cluster {
-        Cluster::start_with_long_lease(Home::new(), nodes, flags)
+    /// Starts a cluster with additional flags for `yard dev`.
+    pub(crate) fn start_with(node_count: u16, flags: &[&str]) -> Cluster {
+        Cluster::start_with_long_lease(Home::new(), node_count, flags)
     }
 
-    /// Starts one whose program can be replaced.
-    pub(crate) fn start_to_upgrade(nodes: u16) -> Cluster {
-        Cluster::start_with_long_lease(Home::with_program(), nodes, &[])
+    /// Starts a cluster whose `yard` program can be replaced.
+    pub(crate) fn start_to_upgrade(node_count: u16) -> Cluster {
+        Cluster::start_with_long_lease(Home::with_program(), node_count, &[])
     }
 
-    fn start_with_long_lease(home: Home, nodes: u16, flags: &[&str]) -> Cluster {
-        let cluster = Cluster::start_in(home, nodes, "longest_lease_ms = 60000\n", flags);
+    fn start_with_long_lease(home: Home, node_count: u16, flags: &[&str]) -> Cluster {
+        let cluster = Cluster::start_in(home, node_count, "longest_lease_ms = 60000\n", flags);
         cluster.yard(&["pool", "set", "default", "--lease", "1m"]).ok();
         cluster
     }
 
-    fn start_in(home: Home, nodes: u16, settings: &str, flags: &[&str]) -> Cluster {
+    /// `settings` are additional lines for the coordinator's configuration file.
+    fn start_in(home: Home, node_count: u16, settings: &str, flags: &[&str]) -> Cluster {
         let cluster = Cluster { home, port: Port::reserve() };
         let address = cluster.port.address();
         private_folder(&cluster.dev(""));
-        let folder = cluster.dev(COORDINATOR);
-        let text = format!("folder = {folder:?}\nlisten = {address:?}\n{settings}");
-        let file = cluster.dev("coordinator.toml");
-        fs::write(&file, text).expect("a file can be written");
-        let file = file.display().to_string();
-        let words = ["coordinator", "init", &address, "--config", &file, "--name", "dev"];
-        cluster.yard(&words).ok();
-        cluster.yard(&[&["dev", "--nodes", &nodes.to_string(), "--detach"], flags].concat()).ok();
-        // `yard dev` waits only briefly for this, and submissions warn without it.
+        let data_dir = cluster.dev(COORDINATOR);
+        let config = format!("folder = {data_dir:?}\nlisten = {address:?}\n{settings}");
+        let config_file = cluster.dev("coordinator.toml");
+        fs::write(&config_file, config).expect("a file can be written");
+        let config_file = config_file.display().to_string();
+        let init_args =
+            ["coordinator", "init", &address, "--config", &config_file, "--name", "dev"];
+        cluster.yard(&init_args).ok();
+        cluster
+            .yard(&[&["dev", "--nodes", &node_count.to_string(), "--detach"], flags].concat())
+            .ok();
+        // `yard dev` waits only briefly for the capabilities, and a submission prints a warning
+        // while they are missing.
         await_true("all nodes have reported their capabilities", || {
-            let show = |node| cluster.json(&["node", "show", &format!("n{node}")]);
-            (1..=nodes).all(|node| show(node)["capabilities"].get(0).is_some())
+            let show_node = |node| cluster.json(&["node", "show", &format!("n{node}")]);
+            (1..=node_count).all(|node| show_node(node)["capabilities"].get(0).is_some())
         });
         cluster
     }
 
-    /// A file of the cluster.
-    pub(crate) fn dev(&self, part: &str) -> PathBuf {
-        self.home.path("data/yard/dev").join(part)
+    /// A path inside the directory of `yard dev`, which has each daemon's data, log and PID file.
+    pub(crate) fn dev(&self, relative_path: &str) -> PathBuf {
+        self.home.path("data/yard/dev").join(relative_path)
     }
 
-    /// `yard` as the administrator.
-    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, words: &[S]) -> Yard {
-        self.home.yard(words)
+    /// Builds a `yard` command for the administrator.
+    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> Yard {
+        self.home.yard(args)
     }
 
-    /// Submits a small job; the words are flags, `--` and the command.
-    pub(crate) fn submit(&self, words: &[&str]) -> u64 {
-        let words = [&["submit"][..], &SMALL, words].concat();
-        let ran = self.yard(&words).ok();
-        ran.out.trim().parse().unwrap_or_else(|_| panic!("no id: {ran}"))
+    /// Submits a small job, and returns its id. `args` are flags, then `--` and the command.
+    pub(crate) fn submit(&self, args: &[&str]) -> u64 {
+        let args = [&["submit"][..], &SMALL, args].concat();
+        let result = self.yard(&args).ok();
+        result.out.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
     }
 
-    /// What a verb says as JSON.
-    pub(crate) fn json(&self, words: &[&str]) -> Value {
-        self.yard(&[words, &["-o", "json"]].concat()).ok().json()
+    /// Runs a `yard` command with `-o json`, and parses its stdout.
+    pub(crate) fn json(&self, args: &[&str]) -> Value {
+        self.yard(&[args, &["-o", "json"]].concat()).ok().json()
     }
 
+    /// The JSON of `yard show` for a job.
     pub(crate) fn job(&self, job: u64) -> Value {
         self.json(&["show", &job.to_string()])
     }
 
-    /// Waits for the end of a job; the exit code is that of `yard wait`.
+    /// Waits up to a minute for a job to finish. Returns the exit code of `yard wait`.
     pub(crate) fn wait(&self, job: u64) -> i32 {
-        let ran: Ran = self.yard(&["wait", &job.to_string(), "--timeout", "1m"]).run();
-        ran.code
+        let result: Ran = self.yard(&["wait", &job.to_string(), "--timeout", "1m"]).run();
+        result.code
     }
 
-    /// The process of a part of the cluster.
-    pub(crate) fn part(&self, part: &str) -> Process {
-        let file = self.dev(&format!("{part}.pid"));
-        process::of_file(&file).unwrap_or_else(|| panic!("{part} does not run"))
+    /// The process of a running daemon, such as `coordinator` or the agent `n1`.
+    pub(crate) fn part(&self, name: &str) -> Process {
+        let pid_file = self.dev(&format!("{name}.pid"));
+        process::of_file(&pid_file).unwrap_or_else(|| panic!("{name} does not run"))
     }
 
-    /// Kills a part, and waits until it is gone.
-    pub(crate) fn kill(&self, part: &str) {
-        let process = self.part(part);
+    /// Kills a daemon, and waits until it has exited.
+    pub(crate) fn kill(&self, name: &str) {
+        let process = self.part(name);
         process.kill();
         process.await_end();
     }
 
-    /// Starts what does not run.
+    /// Starts all daemons that are not running.
     pub(crate) fn start_again(&self) {
         self.yard(&["dev", "--detach"]).ok();
     }
@@ -351,33 +369,38 @@ impl Drop for Cluster {
         if std::thread::panicking() {
             self.print_logs();
         }
-        // Nobody is waiting for an orderly end, and the parts say goodbye one after another.
-        let parts = fs::read_dir(self.dev("")).into_iter().flatten().flatten();
-        let files = parts.map(|entry| entry.path());
-        for file in files.filter(|file| file.extension().is_some_and(|end| end == "pid")) {
+        // Kill the daemons first: `yard dev reset` would stop them gracefully, one after another.
+        let entries = fs::read_dir(self.dev("")).into_iter().flatten().flatten();
+        let files = entries.map(|entry| entry.path());
+        for file in
+            files.filter(|file| file.extension().is_some_and(|extension| extension == "pid"))
+        {
             if let Some(process) = process::of_file(&file) {
                 process.kill();
             }
         }
-        let reset = self.yard(&["dev", "reset", "--yes"]).run();
-        // What is left is killed with the home. A second panic would hide the first.
-        if reset.code != 0 && !std::thread::panicking() {
-            panic!("the cluster cannot be removed: {reset}");
+        let reset_result = self.yard(&["dev", "reset", "--yes"]).run();
+        // Dropping the home kills any leftover processes. A second panic would hide the first.
+        if reset_result.code != 0 && !std::thread::panicking() {
+            panic!("the cluster cannot be removed: {reset_result}");
         }
     }
 }
 
 impl Cluster {
-    /// The end of each log, for a test that fails.
+    /// Prints the last lines of each daemon's log, for a test that fails.
     fn print_logs(&self) {
-        let parts = fs::read_dir(self.dev("")).into_iter().flatten().flatten();
-        let files = parts.map(|entry| entry.path());
-        for file in files.filter(|file| file.extension().is_some_and(|end| end == "log")) {
+        let entries = fs::read_dir(self.dev("")).into_iter().flatten().flatten();
+        let files = entries.map(|entry| entry.path());
+        for file in
+            files.filter(|file| file.extension().is_some_and(|extension| extension == "log"))
+        {
             let text = fs::read(&file).unwrap_or_default();
             let text = String::from_utf8_lossy(&text).into_owned();
             let lines: Vec<&str> = text.lines().collect();
-            let last = lines[lines.len().saturating_sub(20)..].join("\n");
-            eprintln!("--- {}\n{last}", file.display());
+            let tail_len = 20;
+            let tail = lines[lines.len().saturating_sub(tail_len)..].join("\n");
+            eprintln!("--- {}\n{tail}", file.display());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A real registry of images, with TLS and a password, that tells what it was asked.
+//! A real container registry, with TLS and password authentication. Tests read its access log to
+//! see which requests it received.
 
 use super::image::{Blob, Image, tool};
 use super::{Home, Port, await_true};
@@ -8,17 +9,17 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// The one user that it knows.
+/// The registry's only user.
 pub(crate) const USER: &str = "team";
 
-/// It ends with the test.
+/// A `docker-registry` server, which is killed when this is dropped.
 pub(crate) struct Registry {
-    /// As `ADDRESS:PORT`.
+    /// The address, as `IP:PORT`.
     pub(crate) host: String,
-    /// In every run another one, so that nothing is found that was left by an earlier one.
+    /// Differs in every run, so that a search for leaks finds no password from an earlier run.
     pub(crate) password: String,
     process: Option<Child>,
-    /// Lines of its log that were told.
+    /// The number of log lines that [`Registry::take_requests`] has consumed.
     told: usize,
     _port: Port,
     home: Home,
@@ -32,75 +33,96 @@ pub(crate) struct Request {
     /// A tag or a digest.
     pub(crate) name: String,
     pub(crate) status: u16,
-    /// Of the answer.
+    /// The size of the response.
     pub(crate) bytes: usize,
 }
 
 impl Registry {
-    /// One that does not run yet: it starts in the network that the test is in by then.
+    /// Configures a registry for an IP address, without starting it. [`Registry::start`] starts it
+    /// in the network namespace that the test is in by then.
     pub(crate) fn at(address: &str) -> Registry {
         let home = Home::new();
         let port = Port::reserve();
-        let at = |name: &str| home.path(name).display().to_string();
-        let password = format!("password-of{}", at("").replace('/', "_"));
-        tool("htpasswd", &["-cbB", "-C", "4", &at("users"), USER, &password]);
-        let issue = |name: &str, more: &[&str]| {
-            let new = "req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:P-256";
-            let key = at(&format!("{name}.key"));
-            let out = at(&format!("{name}.pem"));
-            let own = ["-subj", &format!("/CN={name}"), "-keyout", &key, "-out", &out];
-            tool("openssl", &[&new.split(' ').collect::<Vec<_>>(), &own[..], more].concat());
+        let path_of = |name: &str| home.path(name).display().to_string();
+        let password = format!("password-of{}", path_of("").replace('/', "_"));
+        tool("htpasswd", &["-cbB", "-C", "4", &path_of("users"), USER, &password]);
+        let issue_certificate = |name: &str, extra_args: &[&str]| {
+            let base_args = "req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:P-256";
+            let key = path_of(&format!("{name}.key"));
+            let certificate = path_of(&format!("{name}.pem"));
+            let subject_args =
+                ["-subj", &format!("/CN={name}"), "-keyout", &key, "-out", &certificate];
+            tool(
+                "openssl",
+                &[&base_args.split(' ').collect::<Vec<_>>(), &subject_args[..], extra_args]
+                    .concat(),
+            );
         };
-        issue("ca", &[]);
-        let ca = at("ca.pem");
-        let key = at("ca.key");
-        let name = format!("subjectAltName=IP:{address}");
-        let is_no_ca = "basicConstraints=CA:FALSE";
-        issue("server", &["-CA", &ca, "-CAkey", &key, "-addext", &name, "-addext", is_no_ca]);
+        issue_certificate("ca", &[]);
+        let ca_certificate = path_of("ca.pem");
+        let ca_key = path_of("ca.key");
+        let alt_name = format!("subjectAltName=IP:{address}");
+        let not_ca_extension = "basicConstraints=CA:FALSE";
+        issue_certificate(
+            "server",
+            &[
+                "-CA",
+                &ca_certificate,
+                "-CAkey",
+                &ca_key,
+                "-addext",
+                &alt_name,
+                "-addext",
+                not_ca_extension,
+            ],
+        );
         let host = format!("{address}:{}", port.number);
-        let tls = json!({"certificate": at("server.pem"), "key": at("server.key")});
+        let tls = json!({"certificate": path_of("server.pem"), "key": path_of("server.key")});
         let settings = json!({
             "version": "0.1",
             "log": {"level": "error"},
-            "storage": {"filesystem": {"rootdirectory": at("data")}},
+            "storage": {"filesystem": {"rootdirectory": path_of("data")}},
             "http": {"addr": host, "secret": "none", "tls": tls},
-            "auth": {"htpasswd": {"realm": "tests", "path": at("users")}},
+            "auth": {"htpasswd": {"realm": "tests", "path": path_of("users")}},
         });
-        fs::write(at("settings.yaml"), settings.to_string()).expect("a file can be written");
+        fs::write(path_of("settings.yaml"), settings.to_string()).expect("a file can be written");
         Registry { host, password, process: None, told: 0, _port: port, home }
     }
 
-    /// The same as people start one for trying: without TLS, and for everybody.
+    /// Configures a registry without TLS or authentication, as users run one for experiments.
     pub(crate) fn open_at(address: &str) -> Registry {
         let registry = Registry::at(address);
-        let file = registry.home.path("settings.yaml");
-        let text = fs::read_to_string(&file).expect("it was written");
-        let mut settings: Value = serde_json::from_str(&text).expect("it is JSON");
+        let settings_file = registry.home.path("settings.yaml");
+        let text = fs::read_to_string(&settings_file).expect("the file exists");
+        let mut settings: Value = serde_json::from_str(&text).expect("the settings are JSON");
         settings["http"] = json!({"addr": registry.host, "secret": "none"});
         settings["auth"] = json!({});
-        fs::write(file, settings.to_string()).expect("a file can be written");
+        fs::write(settings_file, settings.to_string()).expect("a file can be written");
         registry
     }
 
-    /// One on loopback with a self-signed certificate, which is added to the file that
-    /// [`Registry::trust`] of `trusted` names. `more` are arguments for `openssl req`.
-    pub(crate) fn self_signed(more: &[&str], trusted: &Registry) -> Registry {
+    /// Configures a registry on loopback with a self-signed certificate, and adds that certificate
+    /// to the CA file of `trusted`. `extra_args` are passed to `openssl req`.
+    pub(crate) fn self_signed(extra_args: &[&str], trusted: &Registry) -> Registry {
         let registry = Registry::at("127.0.0.1");
-        let at = |name: &str| registry.home.path(name).display().to_string();
-        let new = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=own \
-                   -addext subjectAltName=IP:127.0.0.1";
-        let key = at("server.key");
-        let certificate = at("server.pem");
-        let files = ["-keyout", &key, "-out", &certificate];
-        tool("openssl", &[&new.split(' ').collect::<Vec<_>>(), &files[..], more].concat());
-        let read = |path: &Path| fs::read_to_string(path).expect("it was written");
-        let list = trusted.home.path("ca.pem");
-        let both = read(&list) + &read(Path::new(&certificate));
-        fs::write(list, both).expect("a file can be written");
+        let path_of = |name: &str| registry.home.path(name).display().to_string();
+        let base_args = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
+                         -subj /CN=own -addext subjectAltName=IP:127.0.0.1";
+        let key = path_of("server.key");
+        let certificate = path_of("server.pem");
+        let file_args = ["-keyout", &key, "-out", &certificate];
+        tool(
+            "openssl",
+            &[&base_args.split(' ').collect::<Vec<_>>(), &file_args[..], extra_args].concat(),
+        );
+        let read_pem = |path: &Path| fs::read_to_string(path).expect("the file exists");
+        let ca_file = trusted.home.path("ca.pem");
+        let ca_bundle = read_pem(&ca_file) + &read_pem(Path::new(&certificate));
+        fs::write(ca_file, ca_bundle).expect("a file can be written");
         registry
     }
 
-    /// Starts it, also after [`Registry::kill`].
+    /// Starts the registry, or restarts it after [`Registry::kill`].
     pub(crate) fn start(&mut self) {
         let log = File::options().append(true).create(true).open(self.home.path("log"));
         let mut command = Command::new("docker-registry");
@@ -112,117 +134,124 @@ impl Registry {
 
     pub(crate) fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = process.kill();
             let _ = process.wait();
         }
     }
 
-    /// The section of an agent's settings by which it is trusted.
+    /// The section of an agent's configuration that makes it trust this registry's CA.
     pub(crate) fn trust(&self) -> String {
         format!("\n[images]\nca = {:?}\n", self.home.path("ca.pem"))
     }
 
-    /// `USER:PASSWORD`.
+    /// The credentials, as `USER:PASSWORD`.
     pub(crate) fn login(&self) -> String {
         format!("{USER}:{}", self.password)
     }
 
-    /// Gives it an image as `REPOSITORY:TAG`. Returns the reference.
+    /// Stores an image under `name`, which is `REPOSITORY:TAG`. Returns its full reference.
     pub(crate) fn put(&self, name: &str, image: &Image) -> String {
         self.store(name, &[image], &image.manifest())
     }
 
-    /// The same for several processors.
+    /// Like [`Registry::put_image`], for a multi-architecture index and its images.
     pub(crate) fn put_index(&self, name: &str, images: &[&Image]) -> String {
         self.store(name, images, &Image::index(images))
     }
 
-    /// Gives a repository the manifest of an image, and nothing that this names.
+    /// Stores only an image's manifest, without the blobs that it refers to.
     pub(crate) fn put_manifest(&self, name: &str, image: &Image) -> String {
         self.store(name, &[], &image.manifest())
     }
 
-    /// Writes to its storage: a push takes longer, and would be among its requests.
-    fn store(&self, name: &str, images: &[&Image], tagged: &Blob) -> String {
-        let (repository, tag) = name.split_once(':').expect("it has a tag");
-        let link = |at: &str, blob: &Blob| {
-            let data = format!("blobs/sha256/{}/{}/data", &blob.hex()[..2], blob.hex());
-            if !self.storage(&data).exists() {
-                write(&self.storage(&data), &blob.bytes);
+    /// Writes directly to the registry's storage, because a push is slower and would appear in the
+    /// access log. The tag in `name` then points to `tagged_blob`.
+    fn store(&self, name: &str, images: &[&Image], tagged_blob: &Blob) -> String {
+        let (repository, tag) = name.split_once(':').expect("the name has a tag");
+        let store_and_link = |link_dir: &str, blob: &Blob| {
+            let data_file = format!("blobs/sha256/{}/{}/data", &blob.hex()[..2], blob.hex());
+            if !self.storage(&data_file).exists() {
+                write(&self.storage(&data_file), &blob.bytes);
             }
-            let link = self.storage(&format!("repositories/{repository}/{at}/link"));
-            write(&link, blob.digest.as_bytes());
+            let link_file = self.storage(&format!("repositories/{repository}/{link_dir}/link"));
+            write(&link_file, blob.digest.as_bytes());
         };
         for blob in images.iter().flat_map(|image| image.blobs()) {
-            link(&format!("_layers/sha256/{}", blob.hex()), &blob);
+            store_and_link(&format!("_layers/sha256/{}", blob.hex()), &blob);
         }
-        for blob in images.iter().map(|image| image.manifest()).chain([tagged.clone()]) {
-            link(&format!("_manifests/revisions/sha256/{}", blob.hex()), &blob);
+        for blob in images.iter().map(|image| image.manifest()).chain([tagged_blob.clone()]) {
+            store_and_link(&format!("_manifests/revisions/sha256/{}", blob.hex()), &blob);
         }
-        link(&format!("_manifests/tags/{tag}/current"), tagged);
+        store_and_link(&format!("_manifests/tags/{tag}/current"), tagged_blob);
         format!("{}/{name}", self.host)
     }
 
-    fn storage(&self, part: &str) -> PathBuf {
-        self.home.path("data/docker/registry/v2").join(part)
+    fn storage(&self, relative_path: &str) -> PathBuf {
+        self.home.path("data/docker/registry/v2").join(relative_path)
     }
 
-    /// What it has answered since the last call.
+    /// The requests that the registry has answered since the last call.
     pub(crate) fn requests(&mut self) -> Vec<Request> {
-        let log = fs::read_to_string(self.home.path("log")).expect("it was started");
+        let log = fs::read_to_string(self.home.path("log")).expect("the registry was started");
         let lines: Vec<&str> = log.lines().skip(self.told).collect();
         self.told += lines.len();
         lines.into_iter().filter_map(request).collect()
     }
 
-    /// Waits until it has written down that it sent the layers of an image, which it does only
-    /// after their last byte.
+    /// Waits until the log shows that all layers of an image were sent. The registry logs a request
+    /// only after its last byte.
     pub(crate) fn await_sent(&self, image: &Image) {
-        await_true("the registry has noted all layers", || {
-            let log = fs::read_to_string(self.home.path("log")).expect("it was started");
-            let all: Vec<Request> = log.lines().skip(self.told).filter_map(request).collect();
-            let is_sent = |name: &str| all.iter().any(|it| it.method == "GET" && it.name == name);
+        await_true("the registry has logged all layers", || {
+            let log = fs::read_to_string(self.home.path("log")).expect("the registry was started");
+            let requests: Vec<Request> = log.lines().skip(self.told).filter_map(request).collect();
+            let is_sent = |digest: &str| {
+                requests.iter().any(|request| request.method == "GET" && request.name == digest)
+            };
             image.layers.iter().all(|layer| is_sent(&layer.digest))
         });
     }
 
-    /// [`Registry::requests`] in short, such as `HEAD latest`, and sorted; without the questions
-    /// whether a repository has a blob, which no registry counts.
+    /// Like [`Registry::take_requests`], but as sorted summaries such as `HEAD latest`. It omits
+    /// `HEAD` requests for blobs, which registries do not count toward their rate limits.
     pub(crate) fn asked(&mut self) -> Vec<String> {
-        let short = |request: Request| format!("{} {}", request.method, request.name);
-        let counts = |request: &Request| request.method != "HEAD" || !request.is_of_blob;
-        let mut all: Vec<String> = self.requests().into_iter().filter(counts).map(short).collect();
-        all.sort();
-        all
+        let summarize = |request: Request| format!("{} {}", request.method, request.name);
+        let is_counted = |request: &Request| request.method != "HEAD" || !request.is_of_blob;
+        let mut summaries: Vec<String> =
+            self.requests().into_iter().filter(is_counted).map(summarize).collect();
+        summaries.sort();
+        summaries
     }
 }
 
-/// What [`Registry::asked`] tells if all of an image was fetched, and nothing twice.
+/// The expected result of [`Registry::take_request_summaries`] after an image was pulled exactly
+/// once.
 pub(crate) fn once(image: &Image, tag: &str) -> Vec<String> {
     let blobs = image.blobs().into_iter().chain([image.manifest()]);
-    let mut all: Vec<String> = blobs.map(|blob| format!("GET {}", blob.digest)).collect();
-    all.push(format!("HEAD {tag}"));
-    all.sort();
-    all
+    let mut summaries: Vec<String> = blobs.map(|blob| format!("GET {}", blob.digest)).collect();
+    summaries.push(format!("HEAD {tag}"));
+    summaries.sort();
+    summaries
 }
 
 fn write(path: &Path, bytes: &[u8]) {
-    fs::create_dir_all(path.parent().expect("it is in a folder")).expect("a folder can be made");
-    fs::write(path, bytes).expect("there is room");
+    fs::create_dir_all(path.parent().expect("a file has a parent"))
+        .expect("a directory can be created");
+    fs::write(path, bytes).expect("a file can be written");
 }
 
-/// Of a line such as `... "GET /v2/app/blobs/sha256:... HTTP/1.1" 200 512 ...`.
+/// Parses a log line such as `... "GET /v2/app/blobs/sha256:... HTTP/1.1" 200 512 ...`.
 fn request(line: &str) -> Option<Request> {
-    let words: Vec<&str> = line.split_once('"')?.1.split(' ').collect();
-    let [method, path, _, status, bytes, ..] = words[..] else { return None };
-    let name = path.rsplit('/').next().filter(|name| !name.is_empty())?.to_string();
+    let (_, from_method) = line.split_once('"')?;
+    let fields: Vec<&str> = from_method.split(' ').collect();
+    let [method, path, _, status, response_bytes, ..] = fields[..] else { return None };
+    let reference = path.rsplit('/').next().filter(|reference| !reference.is_empty())?.to_string();
     Some(Request {
         method: method.into(),
         is_of_blob: path.contains("/blobs/"),
-        name,
+        name: reference,
         status: status.parse().ok()?,
-        bytes: bytes.parse().ok()?,
+        bytes: response_bytes.parse().ok()?,
     })
 }
 

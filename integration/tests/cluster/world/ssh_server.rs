@@ -1,4 +1,4 @@
-//! A server of SSH, whose directories nodes mount as volumes.
+//! An SSH server on loopback, whose directories nodes mount as volumes.
 
 use super::process::Process;
 use super::{Cluster, Port, await_true, need_root, private_folder};
@@ -7,101 +7,106 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// One for the account that runs the tests. It ends with the test.
+/// An SSH server for the account that runs the tests. It is killed when this is dropped.
 pub(crate) struct SshServer {
+    /// Holds the configuration, and the key pairs `host` and `user`.
     folder: PathBuf,
     port: Port,
     process: Child,
 }
 
 impl SshServer {
-    /// Starts one, and sets the secret `ssh-key` with which volumes are mounted from it.
+    /// Starts the server, and stores the user's private key as the secret `ssh-key` of the default
+    /// workspace.
     pub(crate) fn start(cluster: &Cluster) -> SshServer {
         need_root();
-        let folder = cluster.home.path("sshd");
-        private_folder(&folder);
-        let at = |name: &str| folder.join(name).display().to_string();
-        for key in ["host", "user"] {
-            let words = ["-q", "-t", "ed25519", "-N", "", "-f", &at(key)];
-            let made = Command::new("ssh-keygen").args(words).status();
-            assert!(made.expect("install openssh-client").success());
+        let directory = cluster.home.path("sshd");
+        private_folder(&directory);
+        let path_of = |name: &str| directory.join(name).display().to_string();
+        for key_name in ["host", "user"] {
+            let keygen_args = ["-q", "-t", "ed25519", "-N", "", "-f", &path_of(key_name)];
+            let status = Command::new("ssh-keygen").args(keygen_args).status();
+            assert!(status.expect("install openssh-client").success());
         }
-        let reserved = Port::reserve();
-        let port = reserved.number;
-        let text = format!(
+        let reserved_port = Port::reserve();
+        let port = reserved_port.number;
+        let config = format!(
             "ListenAddress 127.0.0.1\nPort {port}\nHostKey {}\nAuthorizedKeysFile {}\n\
              StrictModes no\nPermitRootLogin yes\nUsePAM no\nPidFile none\nMaxStartups 500\n\
              Subsystem sftp internal-sftp\n",
-            at("host"),
-            at("user.pub"),
+            path_of("host"),
+            path_of("user.pub"),
         );
-        fs::write(at("config"), text).expect("a file can be written");
-        // Without it the server does not start; systemd would have made it.
+        fs::write(path_of("config"), config).expect("a file can be written");
+        // sshd does not start without this directory, which systemd normally creates.
         fs::create_dir_all("/run/sshd").expect("the tests run as root");
         let process = Command::new("/usr/sbin/sshd")
-            .args(["-D", "-f", &at("config")])
+            .args(["-D", "-f", &path_of("config")])
             .stderr(Stdio::null())
             .spawn()
             .expect("install openssh-server");
         await_true("the server listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        let server = SshServer { folder, port: reserved, process };
+        let server = SshServer { folder: directory, port: reserved_port, process };
         server.give_key(cluster, "default");
         server
     }
 
-    /// Sets the secret of a workspace with which volumes are mounted.
+    /// Stores the user's private key as the secret `ssh-key` of a workspace.
     pub(crate) fn give_key(&self, cluster: &Cluster, workspace: &str) {
-        let key = fs::read_to_string(self.folder.join("user")).expect("it was made");
+        let key = fs::read_to_string(self.folder.join("user")).expect("ssh-keygen wrote the key");
         cluster.yard(&["secret", "set", "ssh-key", "--workspace", workspace]).input(&key).ok();
     }
 
-    /// The key with which volumes are mounted: from now on, no file of the server has it.
+    /// Returns the user's private key and deletes its file, so that a search for leaks does not
+    /// find it there.
     pub(crate) fn take_key(&self) -> String {
         let path = self.folder.join("user");
-        let key = fs::read_to_string(&path).expect("it was made");
-        fs::remove_file(path).expect("it is ours");
+        let key = fs::read_to_string(&path).expect("ssh-keygen wrote the key");
+        fs::remove_file(path).expect("the test owns the file");
         key
     }
 
-    /// Describes a directory of it as a volume.
+    /// Creates a volume for the directory `path` of this server.
     pub(crate) fn volume(&self, cluster: &Cluster, name: &str, path: &Path, flags: &[&str]) {
-        let key = fs::read_to_string(self.folder.join("host.pub")).expect("it was made");
-        let key: Vec<&str> = key.split(' ').take(2).collect();
+        let public_key =
+            fs::read_to_string(self.folder.join("host.pub")).expect("ssh-keygen wrote the key");
+        let type_and_value: Vec<&str> = public_key.split(' ').take(2).collect();
         let source = format!("root@127.0.0.1:{}", path.display());
-        let options = [format!("host_key={}", key.join(" ")), format!("port={}", self.port.number)];
-        let words = ["mount", "create", name, "ssh", &source, "--secret", "ssh-key"];
-        let options = ["-O", &options[0], "-O", &options[1]];
-        cluster.yard(&[&words[..], &options, flags].concat()).ok();
+        let host_key_option = format!("host_key={}", type_and_value.join(" "));
+        let port_option = format!("port={}", self.port.number);
+        let args = ["mount", "create", name, "ssh", &source, "--secret", "ssh-key"];
+        let options = ["-O", &host_key_option, "-O", &port_option];
+        cluster.yard(&[&args[..], &options, flags].concat()).ok();
     }
 
-    /// Neither it nor what serves a connection does anything until it is thawed.
+    /// Suspends the server and the processes of its connections, until [`SshServer::thaw`].
     pub(crate) fn freeze(&self) {
-        // Who accepts first: nobody new comes meanwhile.
+        // The listener is suspended first, so that it accepts no connection in the meantime.
         self.all().into_iter().for_each(Process::freeze);
     }
 
-    /// Lets it go on.
+    /// Resumes all of the server's processes.
     pub(crate) fn thaw(&self) {
         self.all().into_iter().for_each(Process::thaw);
     }
 
-    /// Its processes, the first one first.
+    /// The listener and all its descendants, in breadth-first order.
     fn all(&self) -> Vec<Process> {
-        let own = Process::find(self.process.id().cast_signed());
-        let mut found: Vec<Process> = own.into_iter().collect();
-        let mut at = 0;
-        while let Some(parent) = found.get(at).copied() {
-            found.extend(parent.children());
-            at += 1;
+        let listener = Process::find(self.process.id().cast_signed());
+        let mut processes: Vec<Process> = listener.into_iter().collect();
+        let mut index = 0;
+        while let Some(parent) = processes.get(index).copied() {
+            processes.extend(parent.children());
+            index += 1;
         }
-        found
+        processes
     }
 }
 
 impl Drop for SshServer {
     fn drop(&mut self) {
         self.all().into_iter().for_each(Process::kill);
-        // It was killed, and is gone.
+        // Reap the killed listener.
         let _ = self.process.wait();
     }
 }

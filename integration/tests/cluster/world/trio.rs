@@ -1,4 +1,5 @@
-//! Three coordinators, each on a machine of its own, with a network between them that can be cut.
+//! A cluster of three coordinators, each on its own simulated machine, for tests of network, disk
+//! and process faults.
 
 use super::network::Network;
 use super::wires::{LINKED, Wires};
@@ -15,36 +16,36 @@ use yard_client::{Client, Options};
 use yard_proto::v1;
 use yard_runtime::identity::Identity;
 
-/// The machines of the members, which have their numbers.
+/// The ids of the coordinators, which are also the numbers of their machines.
 pub(crate) const MEMBERS: [u8; 3] = [1, 2, 3];
-/// The machine of the user, to which no link is ever cut: that of the test itself.
+/// The machine of the user, on which the test itself runs. It is never partitioned.
 pub(crate) const USER: u8 = 4;
-/// Where the wires between the members are.
+/// The machine that runs the fault-injecting proxy.
 const WIRES: u8 = 5;
-/// A machine that runs jobs.
+/// The machine of the only node. It has the highest number.
 pub(crate) const NODE: u8 = 6;
-/// GPUs that it says to have.
+/// The number of fake GPUs on the node.
 pub(crate) const GPUS: u32 = 2;
-/// Where members listen.
+/// The port on which the coordinators listen.
 pub(crate) const PORT: u16 = 7100;
-/// How long a client of a test waits for one member before it asks the next.
+/// How long a client waits for one coordinator before it tries the next.
 const TRY: Duration = Duration::from_secs(1);
 
-/// What a trio is made of.
+/// The options of a [`Trio`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Setup {
-    /// Members, users and machines reach members by wires that can be disturbed; the number is
-    /// the seed of their jitter.
+    /// If set, all connections to coordinators pass through a fault-injecting proxy, whose jitter
+    /// has this seed.
     pub(crate) wired: Option<u64>,
-    /// There is a machine that runs jobs.
+    /// Whether the cluster has a node.
     pub(crate) node: bool,
-    /// The folders of members are on disks of so many MiB.
+    /// If set, each coordinator's data directory is on its own disk of this size.
     pub(crate) disk_mib: Option<u32>,
-    /// Further lines of the settings of each member.
+    /// Additional lines for each coordinator's configuration file.
     pub(crate) settings: &'static str,
 }
 
-/// Three coordinators. The thread of the test moves to the machine of the user.
+/// A running cluster of three coordinators.
 pub(crate) struct Trio {
     wires: Option<Wires>,
     members: BTreeMap<u8, Running>,
@@ -57,45 +58,47 @@ pub(crate) struct Trio {
 }
 
 impl Trio {
-    pub(crate) fn start(setup: Setup) -> Trio {
+    /// Starts the cluster, and moves the calling thread to the user's machine.
+    pub(crate) fn start(options: Setup) -> Trio {
         let network = Network::new(NODE);
         let home = Home::new();
         network.enter(USER);
         private_folder(&home.path("config"));
-        let wires = setup.wired.map(|seed| {
-            LINKED.iter().for_each(|at| network.also(WIRES, *at));
-            let (namespace, target) = (network.namespace(WIRES), |member| (member, PORT));
-            Wires::start(&namespace, seed, MEMBERS.map(target))
+        let proxy = options.wired.map(|seed| {
+            LINKED.iter().for_each(|number| network.also(WIRES, *number));
+            let targets = MEMBERS.map(|member| (member, PORT));
+            Wires::start(&network.namespace(WIRES), seed, targets)
         });
-        let disk = |member: u8| {
-            let folder = home.path(&format!("disk{member}"));
-            setup.disk_mib.map(|mib| (member, Disk::mount(folder, mib)))
+        let mount_disk = |member: u8| {
+            let mount_point = home.path(&format!("disk{member}"));
+            options.disk_mib.map(|mib| (member, Disk::mount(mount_point, mib)))
         };
-        let disks = MEMBERS.into_iter().filter_map(disk).collect();
-        let mut made = Making { network, home, wires, disks, members: BTreeMap::new() };
-        let context = made.begin(setup.settings);
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(2).enable_all().build();
-        let runtime = runtime.expect("a runtime can be made");
-        let client = runtime.block_on(async { connect(made.addresses(), &context) });
-        let agent = setup.node.then(|| made.node());
-        let Making { network, home, wires, disks, members } = made;
-        let trio = Trio { wires, members, disks, _agent: agent, runtime, client, home, network };
+        let disks = MEMBERS.into_iter().filter_map(mount_disk).collect();
+        let mut builder = Making { network, home, wires: proxy, disks, members: BTreeMap::new() };
+        let context_dir = builder.begin(options.settings);
+        let mut runtime_builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime_builder.worker_threads(2).enable_all().build();
+        let runtime = runtime.expect("a runtime can be created");
+        let client = runtime.block_on(async { connect(builder.addresses(), &context_dir) });
+        let agent = options.node.then(|| builder.node());
+        let Making { network, home, wires: proxy, disks, members } = builder;
+        let trio =
+            Trio { wires: proxy, members, disks, _agent: agent, runtime, client, home, network };
         trio.await_whole();
         trio
     }
 
-    /// Where the members are reached, from this one on.
-    fn addresses(&self, from: usize) -> Vec<String> {
-        let mut all = MEMBERS.map(|member| address(self.wires.is_some(), member)).to_vec();
-        all.rotate_left(from % MEMBERS.len());
-        all
+    /// The addresses of all coordinators, starting at `first_index` modulo three.
+    fn addresses(&self, first_index: usize) -> Vec<String> {
+        let mut addresses = MEMBERS.map(|member| address(self.wires.is_some(), member)).to_vec();
+        addresses.rotate_left(first_index % MEMBERS.len());
+        addresses
     }
 
-    /// A client with connections of its own, which asks this member first, counted from 0 and
-    /// around. To be made within the runtime.
-    pub(crate) fn client_from(&self, member: usize) -> Client {
-        connect(self.addresses(member), &self.home.path("config/yard/contexts/trio"))
+    /// Creates a client with its own connections, which tries the coordinator at `first_index`
+    /// modulo three first. Call it inside the Tokio runtime.
+    pub(crate) fn client_from(&self, first_index: usize) -> Client {
+        connect(self.addresses(first_index), &self.home.path("config/yard/contexts/trio"))
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
@@ -103,75 +106,77 @@ impl Trio {
     }
 
     pub(crate) fn wires(&self) -> &Wires {
-        self.wires.as_ref().expect("it has wires")
+        self.wires.as_ref().expect("the trio was started with a proxy")
     }
 
-    /// `yard` at the machine of the user.
-    pub(crate) fn yard(&self, words: &[&str]) -> Yard {
-        self.home.yard(words)
+    /// Builds a `yard` command that runs on the user's machine.
+    pub(crate) fn yard(&self, args: &[&str]) -> Yard {
+        self.home.yard(args)
     }
 
-    /// `yard` with a command line that it sends to this coordinator.
-    pub(crate) fn ask(&self, member: u8, line: &str) -> Yard {
+    /// Builds a `yard` command for one coordinator. `command_line` is separated by spaces.
+    pub(crate) fn ask(&self, member: u8, command_line: &str) -> Yard {
         let address = address(self.wires.is_some(), member);
-        self.yard(&["--address", &address].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+        self.yard(
+            &["--address", &address].into_iter().chain(command_line.split(' ')).collect::<Vec<_>>(),
+        )
     }
 
-    /// How the cluster is.
+    /// The cluster's status, or `None` if the call fails.
     pub(crate) fn status(&self) -> Option<v1::StatusResponse> {
         let request = v1::StatusRequest::default();
         self.runtime.block_on(self.client.status(request)).ok()
     }
 
-    /// The number of the leader, once there is one.
+    /// Waits until there is a leader, and returns its id.
     pub(crate) fn leader(&self) -> u8 {
         await_some("a leader", || self.leader_now())
     }
 
-    /// Whom somebody takes for the leader.
+    /// The leader according to the first coordinator that responds, if it knows one.
     pub(crate) fn leader_now(&self) -> Option<u8> {
         let request = v1::StatusRequest { brief: true };
         let status = self.runtime.block_on(self.client.status(request)).ok()?;
         u8::try_from(status.leader?.member_id).ok()
     }
 
-    /// Waits until one leads, and the others vote and have everything.
+    /// Waits until there is a leader, and all three coordinators are voters and have caught up.
     pub(crate) fn await_whole(&self) {
         await_true("three members are up to date", || {
             let Some(status) = self.status() else { return false };
-            let fine = |member: &&v1::Member| {
-                let roles = [v1::MemberRole::Leader, v1::MemberRole::Follower];
-                roles.contains(&member.role()) && member.lag_entries == Some(0)
+            let is_caught_up_voter = |member: &&v1::Member| {
+                let voter_roles = [v1::MemberRole::Leader, v1::MemberRole::Follower];
+                voter_roles.contains(&member.role()) && member.lag_entries == Some(0)
             };
-            status.leader.is_some() && status.members.iter().filter(fine).count() == 3
+            status.leader.is_some() && status.members.iter().filter(is_caught_up_voter).count() == 3
         });
     }
 
-    /// The process of a member.
+    /// The process of a running coordinator.
     pub(crate) fn member(&self, member: u8) -> super::process::Process {
         let pid = self.members[&member].id().cast_signed();
         super::process::Process::find(pid).unwrap_or_else(|| panic!("member {member} has ended"))
     }
 
-    /// Kills a member, and waits until it is gone.
+    /// Kills a coordinator, and waits until it has exited.
     pub(crate) fn kill(&mut self, member: u8) {
         let process = self.member(member);
         process.kill();
         process.await_end();
     }
 
-    /// Starts a member that has ended.
+    /// Restarts a coordinator that has exited.
     pub(crate) fn start_again(&mut self, member: u8) {
         let running = run(&self.home, &self.network, &self.disks, member);
         self.members.insert(member, running);
     }
 
-    /// Waits until a member ends by itself.
+    /// Waits until a coordinator exits on its own.
     pub(crate) fn end_of(&mut self, member: u8) -> Ran {
-        self.members.remove(&member).expect("it was started").end()
+        self.members.remove(&member).expect("the coordinator was started").end()
     }
 
-    /// The folder of a member, as this process sees it.
+    /// A coordinator's data directory, as a path that the test process can open.
     pub(crate) fn folder(&self, member: u8) -> PathBuf {
         match self.disks.get(&member) {
             Some(disk) => disk.seen().join("coordinator"),
@@ -179,25 +184,25 @@ impl Trio {
         }
     }
 
-    /// The disk of a member, as this process sees it.
+    /// The root of a coordinator's small disk, as a path that the test process can open.
     pub(crate) fn disk(&self, member: u8) -> PathBuf {
         self.disks[&member].seen()
     }
 }
 
-/// Where everybody reaches a member.
-fn address(wired: bool, member: u8) -> String {
-    let machine = if wired { LINKED[usize::from(member) - 1] } else { member };
+/// The address at which all peers and clients reach a coordinator.
+fn address(is_proxied: bool, member: u8) -> String {
+    let machine = if is_proxied { LINKED[usize::from(member) - 1] } else { member };
     format!("{}:{PORT}", Network::address(machine))
 }
 
-fn connect(addresses: Vec<String>, context: &Path) -> Client {
-    let identity = Identity::load(context).expect("`init` made the administrator");
+fn connect(addresses: Vec<String>, context_dir: &Path) -> Client {
+    let identity = Identity::load(context_dir).expect("`init` made the administrator");
     let options = Options { try_timeout: TRY, ..Options::new(addresses, identity) };
-    Client::connect(&options).expect("it is legal")
+    Client::connect(&options).expect("the options are valid")
 }
 
-/// What there is before there is a cluster.
+/// The parts of a [`Trio`] that exist before its cluster is initialized.
 struct Making {
     network: Network,
     home: Home,
@@ -211,66 +216,82 @@ impl Making {
         MEMBERS.map(|member| address(self.wires.is_some(), member)).to_vec()
     }
 
-    /// Begins a cluster and lets all members in; the folder of its context.
-    fn begin(&mut self, more: &str) -> PathBuf {
+    /// Initializes the cluster on coordinator 1, and joins the other two. Returns the directory of
+    /// the administrator's context.
+    fn begin(&mut self, extra_settings: &str) -> PathBuf {
         for member in MEMBERS {
-            let folder = self.home.path(&format!("disk{member}"));
+            let disk_dir = self.home.path(&format!("disk{member}"));
             if !self.disks.contains_key(&member) {
-                private_folder(&folder);
+                private_folder(&disk_dir);
             }
             let listen = format!("{}:{PORT}", Network::address(member));
-            let mut text = format!("folder = {:?}\n", folder.join("coordinator"));
-            writeln!(text, "listen = {listen:?}\n{more}").expect("writing to memory works");
-            fs::write(settings(&self.home, member), text).expect("a file can be written");
+            let mut config = format!("folder = {:?}\n", disk_dir.join("coordinator"));
+            writeln!(config, "listen = {listen:?}\n{extra_settings}")
+                .expect("writing to memory works");
+            fs::write(settings(&self.home, member), config).expect("a file can be written");
         }
-        let all = self.addresses();
-        let words = ["coordinator", "init", &all[0], "--name", "trio"];
-        self.on(1, &words).ok();
+        let addresses = self.addresses();
+        let first_address = &addresses[0];
+        let args = ["coordinator", "init", first_address, "--name", "trio"];
+        self.on(1, &args).ok();
         self.run(1);
         await_true("the first member serves", || {
             self.home.yard(&["cluster", "status"]).run().code == 0
         });
         for member in [2, 3] {
             let token = self.home.yard(&["cluster", "token"]).ok().out.trim().to_string();
-            let own = &all[usize::from(member) - 1];
-            let words = ["coordinator", "join", &all[0], "-", "--address", own];
-            self.on(member, &words).input(&token).ok();
+            let member_address = &addresses[usize::from(member) - 1];
+            let args = ["coordinator", "join", first_address, "-", "--address", member_address];
+            self.on(member, &args).input(&token).ok();
             self.run(member);
         }
         self.home.path("config/yard/contexts/trio")
     }
 
-    fn on(&self, member: u8, words: &[&str]) -> Yard {
-        on(&self.home, &self.network, &self.disks, member, words)
+    fn on(&self, member: u8, args: &[&str]) -> Yard {
+        on(&self.home, &self.network, &self.disks, member, args)
     }
 
     fn run(&mut self, member: u8) {
         self.members.insert(member, run(&self.home, &self.network, &self.disks, member));
     }
 
-    /// A machine that runs jobs as whoever runs the test.
+    /// Joins and starts the node's agent, which runs jobs under the test's own account.
     fn node(&self) -> Running {
-        let file = self.home.path("agent.toml");
-        let own = Network::address(NODE);
-        let text = format!(
-            "directory = {:?}\naddress = {own:?}\ncgroup = \"none\"\njobs_as_agent = true\n\
-             gpus_fake = {GPUS}\n",
+        let config_file = self.home.path("agent.toml");
+        let node_address = Network::address(NODE);
+        let config = format!(
+            "directory = {:?}\naddress = {node_address:?}\ncgroup = \"none\"\n\
+             jobs_as_agent = true\ngpus_fake = {GPUS}\n",
             self.home.path("agent")
         );
-        fs::write(&file, text).expect("a file can be written");
-        let file = file.display().to_string();
+        fs::write(&config_file, config).expect("a file can be written");
+        let config_file = config_file.display().to_string();
         let token = self.home.yard(&["node", "invite"]).ok().out;
-        let all = self.addresses().join(",");
-        let within = self.network.within(NODE);
-        let within = within.each_ref().map(String::as_str);
-        let join = ["agent", "join", &all, "-", "--name", "n1", "--config", &file];
-        self.home.yard(&join).within(&within).input(&token).ok();
-        let running = self.home.yard(&["agent", "run", "--config", &file]).within(&within).spawn();
+        let coordinator_addresses = self.addresses().join(",");
+        let exec_prefix = self.network.within(NODE);
+        let exec_prefix = exec_prefix.each_ref().map(String::as_str);
+        let join_args = [
+            "agent",
+            "join",
+            &coordinator_addresses,
+            "-",
+            "--name",
+            "n1",
+            "--config",
+            &config_file,
+        ];
+        self.home.yard(&join_args).within(&exec_prefix).input(&token).ok();
+        let agent = self
+            .home
+            .yard(&["agent", "run", "--config", &config_file])
+            .within(&exec_prefix)
+            .spawn();
         await_true("n1 is up", || {
-            let shown = self.home.yard(&["node", "show", "n1", "-o", "json"]).run();
-            shown.code == 0 && shown.json()["state"] == "Up"
+            let result = self.home.yard(&["node", "show", "n1", "-o", "json"]).run();
+            result.code == 0 && result.json()["state"] == "Up"
         });
-        running
+        agent
     }
 }
 
@@ -278,61 +299,63 @@ fn settings(home: &Home, member: u8) -> PathBuf {
     home.path(&format!("m{member}.toml"))
 }
 
-/// A verb of a coordinator on its machine.
+/// Builds a `yard` command that runs on a coordinator's machine, with its disk and its
+/// configuration file.
 fn on(
     home: &Home,
     network: &Network,
     disks: &BTreeMap<u8, Disk>,
     member: u8,
-    words: &[&str],
+    args: &[&str],
 ) -> Yard {
-    let file = settings(home, member).display().to_string();
-    let words = [words, &["--config", &file]].concat();
-    let disk = disks.get(&member).map(Disk::within);
-    let within = disk.into_iter().flatten().chain(network.within(member));
-    let within: Vec<String> = within.collect();
-    home.yard(&words).within(&within.iter().map(String::as_str).collect::<Vec<_>>())
+    let config_file = settings(home, member).display().to_string();
+    let args = [args, &["--config", &config_file]].concat();
+    let disk_prefix = disks.get(&member).map(Disk::within);
+    let exec_prefix: Vec<String> =
+        disk_prefix.into_iter().flatten().chain(network.within(member)).collect();
+    home.yard(&args).within(&exec_prefix.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 fn run(home: &Home, network: &Network, disks: &BTreeMap<u8, Disk>, member: u8) -> Running {
     on(home, network, disks, member, &["coordinator", "run"]).spawn()
 }
 
-/// A small disk in memory, in a mount namespace of its own. It goes with the test: whoever holds
-/// it ends when nobody writes to it any more.
+/// A small tmpfs in its own mount namespace.
 struct Disk {
     folder: PathBuf,
+    /// A `cat` that keeps the namespace alive. It exits when its stdin is closed, so the disk
+    /// disappears even if the test is killed.
     holder: Child,
 }
 
 impl Disk {
-    fn mount(folder: PathBuf, mib: u32) -> Disk {
-        private_folder(&folder);
+    fn mount(mount_point: PathBuf, size_mib: u32) -> Disk {
+        private_folder(&mount_point);
         let script = "mount -t tmpfs -o size=\"$0\",mode=0700 tmpfs \"$1\" && touch \"$1/there\" \
                       && exec cat";
-        let words = ["--mount", "--propagation", "private", "sh", "-c", script];
-        let holder = Command::new("unshare")
-            .args(words)
-            .arg(format!("{mib}m"))
-            .arg(&folder)
+        let args = ["--mount", "--propagation", "private", "sh", "-c", script];
+        let namespace_process = Command::new("unshare")
+            .args(args)
+            .arg(format!("{size_mib}m"))
+            .arg(&mount_point)
             .stdin(Stdio::piped())
             .spawn()
             .expect("unshare is installed");
-        let disk = Disk { folder, holder };
+        let disk = Disk { folder: mount_point, holder: namespace_process };
         await_true("the small disk is mounted", || disk.seen().join("there").exists());
         disk
     }
 
-    /// What runs a program that sees it.
+    /// The command prefix that runs a program in the disk's mount namespace.
     fn within(&self) -> [String; 2] {
         let namespace = format!("--mount=/proc/{}/ns/mnt", self.holder.id());
         ["nsenter".into(), namespace]
     }
 
-    /// Where this process sees it.
+    /// The disk's path from outside its namespace, through `/proc`.
     fn seen(&self) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
-        root.join(self.folder.strip_prefix("/").expect("it is absolute"))
+        root.join(self.folder.strip_prefix("/").expect("the path is absolute"))
     }
 }
 

@@ -1,11 +1,9 @@
-//! Wires between members: what one member sends to another goes through here, and can be delayed,
-//! held back, swallowed, left unread, or cut off with a reset. The kernel of a test's machine need
-//! not know how to do that.
+//! A TCP proxy in front of the coordinators that injects network faults. It can delay, hold, drop
+//! or stop reading the data, and reset connections. It needs no kernel support such as netem.
 //!
-//! Each member has an address here, by which everybody reaches it; who connects is known by the
-//! address that it comes from. Delays differ from connection to connection, so that what was sent
-//! over two of them may arrive in another order. One thread of the wires' machine does it all, and
-//! ends with them.
+//! Each coordinator has its own proxy address, and the source address of a connection identifies
+//! the sender. Jitter differs between connections, so data sent over two connections can be
+//! reordered. The proxy runs on one thread in the network namespace of its machine.
 
 use super::network::{Network, enter};
 use crate::chance::Chance;
@@ -22,43 +20,43 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// The machines' numbers of the addresses by which members are reached.
+/// The last octets of the proxy's addresses for coordinators 1, 2 and 3.
 pub(crate) const LINKED: [u8; 3] = [11, 12, 13];
-/// Bytes that are read at a time.
+/// The most bytes that one read returns.
 const PIECE: usize = 16 << 10;
-/// Pieces of one direction of a connection that are under way.
+/// The most chunks in flight in one direction of a connection.
 const PIECES_MAX: usize = 64;
-/// Connections at a time.
+/// The most concurrent connections to one coordinator.
 const CONNECTIONS_MAX: usize = 512;
-/// How long a member may take to accept.
+/// How long a coordinator may take to accept a connection.
 const DIAL: Duration = Duration::from_secs(2);
 
-/// From one machine to another.
+/// One direction between two machines: `(from, to)`.
 pub(crate) type Way = (u8, u8);
 
-/// What becomes of bytes.
+/// How the proxy treats the data on a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Gate {
-    /// They pass.
+    /// The data is forwarded.
     #[default]
     Open,
-    /// They are held back, and all come at once when the gate opens.
+    /// The data is buffered, and is delivered in a burst when the mode changes.
     Held,
-    /// They are taken, and never arrive: the connection hears nothing any more, even when the
-    /// gate opens.
+    /// The data is read and discarded. A connection that has lost data delivers nothing more, even
+    /// after the mode changes.
     Swallows,
-    /// They are not read: the sender's buffers fill.
+    /// The data is not read, so the sender's buffers fill up.
     Deaf,
 }
 
-/// How a way is.
+/// The current delay and faults of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Weather {
     pub(crate) delay_ms: u64,
-    /// On top of the delay, at most.
+    /// The limit of a random delay that is added to `delay_ms`.
     pub(crate) jitter_ms: u64,
     pub(crate) gate: Gate,
-    /// Connections are reset when it changes.
+    /// Incrementing this resets the link's connections.
     life: u64,
 }
 
@@ -67,14 +65,15 @@ impl Weather {
         Weather { delay_ms, jitter_ms, ..Weather::default() }
     }
 
-    pub(crate) fn gate(gate: Gate) -> Weather {
-        Weather { gate, ..Weather::default() }
+    pub(crate) fn gate(mode: Gate) -> Weather {
+        Weather { gate: mode, ..Weather::default() }
     }
 }
 
+/// The state of each link. A link without an entry forwards without delay.
 type Weathers = BTreeMap<Way, Weather>;
 
-/// The wires.
+/// The running proxy, which stops when this is dropped.
 pub(crate) struct Wires {
     weathers: Arc<watch::Sender<Weathers>>,
     stop: watch::Sender<bool>,
@@ -82,49 +81,56 @@ pub(crate) struct Wires {
 }
 
 impl Wires {
-    /// Lays them. `targets`: machine and port of each member, in the order of [`LINKED`].
+    /// Starts the proxy. `targets` has each coordinator's machine and port, in the order of
+    /// [`PROXY_OCTETS`].
     pub(crate) fn start(namespace: &str, seed: u64, targets: [(u8, u16); 3]) -> Wires {
-        let weathers = Arc::new(watch::Sender::new(Weathers::new()));
-        let (stop, mut stopped) = watch::channel(false);
-        let (ready, is_ready) = std::sync::mpsc::channel();
+        let link_states = Arc::new(watch::Sender::new(Weathers::new()));
+        let (stop_tx, mut stop_rx) = watch::channel(false);
+        let (ready_tx, ready_rx) = std::sync::mpsc::channel();
         let namespace = namespace.to_string();
-        let seen = weathers.subscribe();
-        let work = move || {
+        let states_rx = link_states.subscribe();
+        let run_proxy = move || {
             enter(&namespace);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.expect("a runtime can be made").block_on(async {
-                let mut loops = JoinSet::new();
-                for (linked, target) in LINKED.into_iter().zip(targets) {
-                    let at = (Network::address(linked), target.1);
-                    let listener = TcpListener::bind(at).await.expect("the address is its own");
-                    loops.spawn(accept(listener, target, seed, seen.clone()));
+            runtime.expect("a runtime can be created").block_on(async {
+                let mut accept_loops = JoinSet::new();
+                for (octet, target) in LINKED.into_iter().zip(targets) {
+                    let (_, port) = target;
+                    let address = (Network::address(octet), port);
+                    let listener =
+                        TcpListener::bind(address).await.expect("the machine has this address");
+                    accept_loops.spawn(accept(listener, target, seed, states_rx.clone()));
                 }
-                ready.send(()).expect("the test waits for it");
-                // An error means that nobody can stop it any more.
-                let _ = stopped.wait_for(|stop| *stop).await;
-                loops.shutdown().await;
+                ready_tx.send(()).expect("the test waits for the proxy");
+                // An error means that the proxy's handle was dropped, so stop as well.
+                let _ = stop_rx.wait_for(|should_stop| *should_stop).await;
+                accept_loops.shutdown().await;
             });
         };
-        let thread = std::thread::Builder::new().name("wires".into()).spawn(work);
-        is_ready.recv().expect("the wires listen");
-        Wires { weathers, stop, thread: Some(thread.expect("a thread can be made")) }
+        let thread = std::thread::Builder::new().name("wires".into()).spawn(run_proxy);
+        ready_rx.recv().expect("the proxy listens");
+        Wires {
+            weathers: link_states,
+            stop: stop_tx,
+            thread: Some(thread.expect("a thread can be created")),
+        }
     }
 
-    /// From now on these ways are like this, in one moment.
-    pub(crate) fn set(&self, ways: &[Way], weather: Weather) {
-        self.weathers.send_modify(|all| {
-            for way in ways {
-                let life = all.get(way).map_or(0, |known| known.life);
-                all.insert(*way, Weather { life, ..weather });
+    /// Sets the state of all these links atomically.
+    pub(crate) fn set(&self, links: &[Way], state: Weather) {
+        self.weathers.send_modify(|states| {
+            for link in links {
+                let reset_count = states.get(link).map_or(0, |current| current.life);
+                states.insert(*link, Weather { life: reset_count, ..state });
             }
         });
     }
 
-    /// Resets every connection that uses one of these ways.
-    pub(crate) fn reset(&self, ways: &[Way]) {
-        self.weathers.send_modify(|all| {
-            for way in ways {
-                all.entry(*way).or_default().life += 1;
+    /// Resets every connection that uses one of these links.
+    pub(crate) fn reset(&self, links: &[Way]) {
+        self.weathers.send_modify(|states| {
+            for link in links {
+                states.entry(*link).or_default().life += 1;
             }
         });
     }
@@ -134,90 +140,97 @@ impl Drop for Wires {
     fn drop(&mut self) {
         self.stop.send_replace(true);
         if let Some(thread) = self.thread.take() {
-            // It told of its panic itself.
+            // If the thread panicked, it has already printed its message.
             let _ = thread.join();
         }
     }
 }
 
-/// The ways between members, both ways of each pair.
+/// The links between these coordinators, in both directions.
 pub(crate) fn ways_between(members: &[u8]) -> Vec<Way> {
-    let pairs = members.iter().flat_map(|one| members.iter().map(move |other| (*one, *other)));
-    pairs.filter(|(one, other)| one != other).collect()
+    let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (*from, *to)));
+    pairs.filter(|(from, to)| from != to).collect()
 }
 
-/// All ways to and from a member.
+/// The links between one coordinator and the other two, in both directions.
 pub(crate) fn ways_of(member: u8) -> Vec<Way> {
-    let ways = ways_between(&[1, 2, 3]);
-    ways.into_iter().filter(|(from, to)| *from == member || *to == member).collect()
+    let links = ways_between(&[1, 2, 3]);
+    links.into_iter().filter(|(from, to)| *from == member || *to == member).collect()
 }
 
+/// Accepts the connections for one coordinator, whose machine and port are `target`.
 async fn accept(
     listener: TcpListener,
     target: (u8, u16),
     seed: u64,
-    weathers: watch::Receiver<Weathers>,
+    link_states: watch::Receiver<Weathers>,
 ) {
     let mut connections = JoinSet::new();
-    let mut nth = 0;
+    let mut connection_count = 0;
+    let (target_machine, _) = target;
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        // Who cannot be accepted has gone already.
-        let Ok((near, from)) = accepted else { continue };
+        // An accept only fails if the client has already disconnected.
+        let Ok((client, client_address)) = accepted else { continue };
         if connections.len() >= CONNECTIONS_MAX {
             continue;
         }
-        nth += 1;
-        let chance = Chance::new(seed, &format!("{} to {} nth {nth}", from.ip(), target.0));
-        connections.spawn(carry(near, machine(from), target, chance, weathers.clone()));
+        connection_count += 1;
+        let purpose = format!("{} to {target_machine} nth {connection_count}", client_address.ip());
+        let rng = Chance::new(seed, &purpose);
+        connections.spawn(carry(client, machine(client_address), target, rng, link_states.clone()));
     }
 }
 
-/// The number of a machine.
-fn machine(at: SocketAddr) -> u8 {
-    match at.ip() {
+/// The number of the machine that has an address: its last octet.
+fn machine(address: SocketAddr) -> u8 {
+    match address.ip() {
         std::net::IpAddr::V4(ip) => ip.octets()[3],
         std::net::IpAddr::V6(_) => 0,
     }
 }
 
-/// Carries one connection until it ends, or is reset.
+/// Forwards one connection in both directions, until it is closed or reset.
 async fn carry(
-    near: TcpStream,
+    client: TcpStream,
     from: u8,
     (to, port): (u8, u16),
-    mut chance: Chance,
-    weathers: watch::Receiver<Weathers>,
+    mut rng: Chance,
+    link_states: watch::Receiver<Weathers>,
 ) {
-    let dialled = timeout(DIAL, TcpStream::connect((Network::address(to), port))).await;
-    // Nobody is there: whoever connected sees its connection end.
-    let Ok(Ok(far)) = dialled else { return };
-    for stream in [&near, &far] {
-        // What is small must not wait for an answer; a stream that is gone has its end seen below.
+    let connect_result = timeout(DIAL, TcpStream::connect((Network::address(to), port))).await;
+    // The coordinator is unreachable, so close the client's connection.
+    let Ok(Ok(server)) = connect_result else { return };
+    for stream in [&client, &server] {
+        // Disable Nagle's algorithm, which would add delay. If a stream is already closed, the
+        // reads below notice that.
         let _ = stream.set_nodelay(true);
-        // Nothing is left to wait for when both ends are dropped: they see a reset.
+        // With a linger time of zero, dropping the stream sends a reset.
         let _ = stream.set_zero_linger();
     }
-    let mut reset = BothWays { out: (from, to), back: (to, from), weathers: weathers.clone() };
-    let lives = reset.lives();
-    let (near_in, near_out) = near.into_split();
-    let (far_in, far_out) = far.into_split();
-    let out = pump(near_in, far_out, (from, to), fork(&mut chance), weathers.clone());
-    let back = pump(far_in, near_out, (to, from), fork(&mut chance), weathers);
+    let mut connection_links =
+        BothWays { out: (from, to), back: (to, from), weathers: link_states.clone() };
+    let initial_counts = connection_links.lives();
+    let (client_reader, client_writer) = client.into_split();
+    let (server_reader, server_writer) = server.into_split();
+    let outbound =
+        pump(client_reader, server_writer, (from, to), fork(&mut rng), link_states.clone());
+    let inbound = pump(server_reader, client_writer, (to, from), fork(&mut rng), link_states);
     tokio::select! {
-        _ = async { tokio::join!(out, back) } => {}
-        () = reset.differ(lives) => {}
+        _ = async { tokio::join!(outbound, inbound) } => {}
+        () = connection_links.differ(initial_counts) => {}
     }
 }
 
-fn fork(chance: &mut Chance) -> Chance {
-    Chance::new(chance.next(), "pump")
+/// Derives an independent generator, for one direction of a connection.
+fn fork(rng: &mut Chance) -> Chance {
+    Chance::new(rng.next(), "pump")
 }
 
-/// Both ways of a connection.
+/// The links of a connection's two directions.
 struct BothWays {
     out: Way,
     back: Way,
@@ -226,97 +239,99 @@ struct BothWays {
 
 impl BothWays {
     fn lives(&self) -> [u64; 2] {
-        let all = self.weathers.borrow();
-        [self.out, self.back].map(|way| all.get(&way).map_or(0, |weather| weather.life))
+        let states = self.weathers.borrow();
+        [self.out, self.back].map(|link| states.get(&link).map_or(0, |state| state.life))
     }
 
-    /// Waits until they have other lives than these.
-    async fn differ(&mut self, lives: [u64; 2]) {
-        while self.lives() == lives && self.weathers.changed().await.is_ok() {}
+    /// Waits until a reset is requested: until the counts differ from `initial_counts`.
+    async fn differ(&mut self, initial_counts: [u64; 2]) {
+        while self.lives() == initial_counts && self.weathers.changed().await.is_ok() {}
     }
 }
 
-/// A piece on its way: when it is to arrive, and what it is; nothing: the end.
+/// A chunk in flight: its delivery time and its bytes. An empty chunk marks the end of the stream.
 type Piece = (Instant, Vec<u8>);
 
-/// Carries one direction of a connection to its end.
+/// Forwards one direction of a connection until its end.
 async fn pump(
-    from: OwnedReadHalf,
-    to: OwnedWriteHalf,
-    way: Way,
-    chance: Chance,
-    weathers: watch::Receiver<Weathers>,
+    reader: OwnedReadHalf,
+    writer: OwnedWriteHalf,
+    link: Way,
+    rng: Chance,
+    link_states: watch::Receiver<Weathers>,
 ) -> io::Result<()> {
-    let (sender, pieces) = mpsc::channel::<Piece>(PIECES_MAX);
-    let read = read(from, sender, way, chance, weathers.clone());
-    tokio::join!(read, write(to, pieces, way, weathers)).1
+    let (chunks_tx, chunks_rx) = mpsc::channel::<Piece>(PIECES_MAX);
+    let read_loop = read(reader, chunks_tx, link, rng, link_states.clone());
+    let ((), write_result) = tokio::join!(read_loop, write(writer, chunks_rx, link, link_states));
+    write_result
 }
 
-/// Reads until the end, or as long as the wires are there.
+/// Reads chunks and assigns their delivery times, until the stream ends or the proxy stops.
 async fn read(
-    mut from: OwnedReadHalf,
-    pieces: mpsc::Sender<Piece>,
-    way: Way,
-    mut chance: Chance,
-    mut weathers: watch::Receiver<Weathers>,
+    mut reader: OwnedReadHalf,
+    chunks_tx: mpsc::Sender<Piece>,
+    link: Way,
+    mut rng: Chance,
+    mut link_states: watch::Receiver<Weathers>,
 ) {
-    let mut last = Instant::now();
-    let mut is_lost = false;
+    let mut deliver_at = Instant::now();
+    let mut has_lost_data = false;
     let mut buffer = vec![0; PIECE];
     loop {
-        let is_deaf = |all: &Weathers| weather(all, way).gate == Gate::Deaf;
-        if weathers.wait_for(|all| !is_deaf(all)).await.is_err() {
+        let is_reading_stopped = |states: &Weathers| weather(states, link).gate == Gate::Deaf;
+        if link_states.wait_for(|states| !is_reading_stopped(states)).await.is_err() {
             return;
         }
         let len = tokio::select! {
             biased;
-            // It may go deaf while nothing comes: what comes then is not read either.
-            Ok(_) = weathers.wait_for(is_deaf) => continue,
-            read = from.read(&mut buffer) => read.unwrap_or(0),
+            // Reading may be stopped while this waits for data. Later data must then stay unread.
+            Ok(_) = link_states.wait_for(is_reading_stopped) => continue,
+            result = reader.read(&mut buffer) => result.unwrap_or(0),
         };
-        let now = weather(&weathers.borrow(), way);
-        is_lost |= now.gate == Gate::Swallows;
-        match (is_lost, len) {
-            // Not even the end arrives.
+        let state = weather(&link_states.borrow(), link);
+        has_lost_data |= state.gate == Gate::Swallows;
+        match (has_lost_data, len) {
+            // The end of the stream is discarded too.
             (true, 0) => return,
             (true, _) => continue,
             (false, _) => {}
         }
-        let jitter = if now.jitter_ms > 0 { chance.within(0, now.jitter_ms) } else { 0 };
-        let due = Instant::now() + Duration::from_millis(now.delay_ms + jitter);
-        // Within a connection the order stays.
-        last = last.max(due);
-        let piece = (last, buffer[..len].to_vec());
-        if pieces.send(piece).await.is_err() || len == 0 {
+        let jitter_ms = if state.jitter_ms > 0 { rng.within(0, state.jitter_ms) } else { 0 };
+        let earliest_at = Instant::now() + Duration::from_millis(state.delay_ms + jitter_ms);
+        // Chunks of one connection are never reordered.
+        deliver_at = deliver_at.max(earliest_at);
+        let chunk = (deliver_at, buffer[..len].to_vec());
+        if chunks_tx.send(chunk).await.is_err() || len == 0 {
             return;
         }
     }
 }
 
-/// Writes what was read, when it is due.
+/// Writes each chunk at its delivery time, unless the link holds it back.
 async fn write(
-    mut to: OwnedWriteHalf,
-    mut pieces: mpsc::Receiver<Piece>,
-    way: Way,
-    mut weathers: watch::Receiver<Weathers>,
+    mut writer: OwnedWriteHalf,
+    mut chunks_rx: mpsc::Receiver<Piece>,
+    link: Way,
+    mut link_states: watch::Receiver<Weathers>,
 ) -> io::Result<()> {
-    while let Some((due, bytes)) = pieces.recv().await {
-        sleep_until(due).await;
-        // An error means that the wires end.
-        let _ = weathers.wait_for(|all| weather(all, way).gate != Gate::Held).await;
+    while let Some((deliver_at, bytes)) = chunks_rx.recv().await {
+        sleep_until(deliver_at).await;
+        // An error means that the proxy is stopping.
+        let _ = link_states.wait_for(|states| weather(states, link).gate != Gate::Held).await;
         if bytes.is_empty() {
-            return to.shutdown().await;
+            return writer.shutdown().await;
         } else {
-            to.write_all(&bytes).await?
+            writer.write_all(&bytes).await?
         }
     }
-    // The end was swallowed: whoever is there hears of it with the end of the other direction.
-    to.forget();
+    // The end of the stream was discarded, so send no FIN. The receiver only notices when the other
+    // direction ends too.
+    writer.forget();
     Ok(())
 }
 
-fn weather(all: &Weathers, way: Way) -> Weather {
-    all.get(&way).copied().unwrap_or_default()
+fn weather(states: &Weathers, link: Way) -> Weather {
+    states.get(&link).copied().unwrap_or_default()
 }
 
 mod tests {
@@ -324,79 +339,88 @@ mod tests {
 
     const WAY: Way = (1, 2);
 
-    /// One direction of a connection: where to write, where to read, and how the way is.
+    /// One forwarded direction of a connection, with both of its endpoints.
     struct Line {
         near: TcpStream,
         far: TcpStream,
         weathers: watch::Sender<Weathers>,
         pump: JoinSet<io::Result<()>>,
-        /// The other direction, which is not carried.
+        /// The halves for the other direction, which is kept open but not forwarded.
         _back: (OwnedReadHalf, OwnedWriteHalf),
     }
 
     async fn pair() -> (TcpStream, TcpStream) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has room");
-        let near = TcpStream::connect(listener.local_addr().expect("it has one")).await;
-        let (far, _) = listener.accept().await.expect("it is connected");
-        (near.expect("somebody listens"), far)
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let client =
+            TcpStream::connect(listener.local_addr().expect("a listener has an address")).await;
+        let (server, _) = listener.accept().await.expect("the client has connected");
+        (client.expect("the listener accepts"), server)
     }
 
     impl Line {
         async fn new() -> Line {
-            let (near, inner) = pair().await;
-            let (outer, far) = pair().await;
-            let (from, back_to) = inner.into_split();
-            let (back_from, to) = outer.into_split();
-            let (weathers, seen) = watch::channel(Weathers::new());
-            let mut running = JoinSet::new();
-            running.spawn(pump(from, to, WAY, Chance::new(1, "line"), seen));
-            Line { near, far, weathers, pump: running, _back: (back_from, back_to) }
+            let (sender, proxy_input) = pair().await;
+            let (proxy_output, receiver) = pair().await;
+            let (reader, reverse_writer) = proxy_input.into_split();
+            let (reverse_reader, writer) = proxy_output.into_split();
+            let (link_states, states_rx) = watch::channel(Weathers::new());
+            let mut forwarder = JoinSet::new();
+            forwarder.spawn(pump(reader, writer, WAY, Chance::new(1, "line"), states_rx));
+            Line {
+                near: sender,
+                far: receiver,
+                weathers: link_states,
+                pump: forwarder,
+                _back: (reverse_reader, reverse_writer),
+            }
         }
 
-        fn set(&self, gate: Gate) {
-            self.weathers.send_modify(|all| {
-                all.insert(WAY, Weather::gate(gate));
+        fn set(&self, mode: Gate) {
+            self.weathers.send_modify(|states| {
+                states.insert(WAY, Weather::gate(mode));
             });
         }
 
-        /// Sends a piece, and waits until it arrives.
+        /// Sends one byte, and checks that it arrives.
         async fn passes(&mut self, byte: u8) {
-            self.near.write_all(&[byte]).await.expect("the line is up");
-            assert_eq!(self.far.read_u8().await.expect("the line is up"), byte);
+            self.near.write_all(&[byte]).await.expect("the connection is open");
+            assert_eq!(self.far.read_u8().await.expect("the connection is open"), byte);
         }
 
-        /// Lets everything happen that can; nothing may have arrived.
+        /// Lets the proxy's Tokio tasks run, and checks that nothing has arrived.
         async fn is_silent(&self) {
             for _ in 0..1_000 {
                 tokio::task::yield_now().await;
             }
-            let found = self.far.try_read(&mut [0; 8]);
-            let nothing = found.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
-            assert!(nothing, "{found:?}");
+            let read_result = self.far.try_read(&mut [0; 8]);
+            let would_block =
+                read_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+            assert!(would_block, "{read_result:?}");
         }
     }
 
     #[tokio::test]
     async fn a_way_that_goes_deaf_lets_nothing_more_through() {
-        let mut line = Line::new().await;
-        line.passes(1).await;
-        // The pump waits for the next piece by now.
-        line.set(Gate::Deaf);
-        line.near.write_all(&[2]).await.expect("buffers take it");
-        line.is_silent().await;
-        line.set(Gate::Open);
-        assert_eq!(line.far.read_u8().await.expect("it hears again"), 2);
+        let mut connection = Line::new().await;
+        connection.passes(1).await;
+        // By now, the proxy is waiting for the next chunk.
+        connection.set(Gate::Deaf);
+        connection.near.write_all(&[2]).await.expect("the socket buffer has space");
+        connection.is_silent().await;
+        connection.set(Gate::Open);
+        assert_eq!(connection.far.read_u8().await.expect("forwarding has resumed"), 2);
     }
 
     #[tokio::test]
     async fn a_way_that_swallows_swallows_the_end_too() {
-        let mut line = Line::new().await;
-        line.passes(1).await;
-        line.set(Gate::Swallows);
-        line.near.write_all(&[2]).await.expect("buffers take it");
-        line.near.shutdown().await.expect("the line is up");
-        // The pump has seen it.
-        line.pump.join_next().await.expect("it was started").expect("it ends").expect("in order");
-        line.is_silent().await;
+        let mut connection = Line::new().await;
+        connection.passes(1).await;
+        connection.set(Gate::Swallows);
+        connection.near.write_all(&[2]).await.expect("the socket buffer has space");
+        connection.near.shutdown().await.expect("the connection is open");
+        // Wait until the proxy has read the end of the stream.
+        let joined = connection.pump.join_next().await.expect("the forwarder was started");
+        joined.expect("the forwarder does not panic").expect("the forwarder succeeds");
+        connection.is_silent().await;
     }
 }

@@ -1,4 +1,5 @@
-//! Running `yard`: always with an end, and with all that it said in the failure of a test.
+//! Runs `yard` with a timeout, and captures its stdout and stderr for assertions and failure
+//! messages.
 
 use super::{LOOK, PATIENCE};
 use serde_json::Value;
@@ -16,54 +17,57 @@ use std::time::{Duration, Instant};
 /// The program as cargo has built it for these tests.
 pub(super) const BUILT: &str = env!("CARGO_BIN_EXE_yard-under-test");
 
-/// The program to run: `YARD_BIN`, which benchmarks set to a release build, or else [`BUILT`].
+/// The program to run: `YARD_BIN`, which benchmarks set to a release build, or else
+/// [`BUILT_PROGRAM`].
 pub(crate) fn program() -> PathBuf {
     static PROGRAM: LazyLock<PathBuf> =
         LazyLock::new(|| std::env::var_os("YARD_BIN").map_or_else(link_as_yard, PathBuf::from));
     PROGRAM.clone()
 }
 
-/// Hard-links [`BUILT`] under the name `yard`, which scripts and the program itself rely on.
+/// Hard-links [`BUILT_PROGRAM`] under the name `yard`, which scripts and the program itself rely
+/// on.
 fn link_as_yard() -> PathBuf {
     let directory = Path::new(BUILT).with_file_name("under-test");
     let link = directory.join("yard");
-    let part = directory.join(std::process::id().to_string());
-    let inode = |path: &Path| path.metadata().map(|found| found.ino()).ok();
+    let temp_link = directory.join(std::process::id().to_string());
+    let inode = |path: &Path| path.metadata().map(|metadata| metadata.ino()).ok();
     if inode(&link) != inode(Path::new(BUILT)) {
         fs::create_dir_all(&directory).expect("the target directory is writable");
-        let _ = fs::remove_file(&part);
-        fs::hard_link(BUILT, &part).expect("the target directory supports hard links");
-        fs::rename(&part, &link).expect("a file can be renamed");
+        let _ = fs::remove_file(&temp_link);
+        fs::hard_link(BUILT, &temp_link).expect("the target directory supports hard links");
+        fs::rename(&temp_link, &link).expect("a file can be renamed");
         // If a parallel test was first, the rename did nothing.
-        let _ = fs::remove_file(part);
+        let _ = fs::remove_file(temp_link);
     }
     link
 }
 
-/// A command line.
+/// Builds a command line of `yard`.
 pub(crate) struct Yard {
     command: Command,
+    /// The command line, for failure messages.
     shown: String,
     input: Vec<u8>,
     timeout: Duration,
 }
 
 impl Yard {
-    pub(crate) fn new<S: AsRef<OsStr>>(program: &Path, words: &[S]) -> Yard {
+    pub(crate) fn new<S: AsRef<OsStr>>(program: &Path, args: &[S]) -> Yard {
         let mut command = Command::new(program);
-        command.args(words);
-        // The settings of whoever runs the tests are not the test's.
+        command.args(args);
+        // The test must not inherit the developer's proxy and `YARD_` settings.
         for (name, _) in std::env::vars_os() {
             let is_proxy = name.to_ascii_uppercase().as_encoded_bytes().ends_with(b"_PROXY");
             if is_proxy || name.as_encoded_bytes().starts_with(b"YARD_") {
                 command.env_remove(name);
             }
         }
-        let words: Vec<String> =
-            words.iter().map(|word| word.as_ref().to_string_lossy().into_owned()).collect();
+        let args: Vec<String> =
+            args.iter().map(|arg| arg.as_ref().to_string_lossy().into_owned()).collect();
         Yard {
             command,
-            shown: format!("yard {}", words.join(" ")),
+            shown: format!("yard {}", args.join(" ")),
             input: Vec::new(),
             timeout: PATIENCE,
         }
@@ -79,51 +83,53 @@ impl Yard {
         self
     }
 
-    /// Runs it by another program, which gets it with its words behind these.
-    pub(crate) fn within(mut self, words: &[&str]) -> Yard {
-        let shown = self.shown.clone();
-        let own = std::iter::once(self.command.get_program()).chain(self.command.get_args());
-        let own: Vec<OsString> = own.map(OsStr::to_os_string).collect();
-        self = self.replaced(words);
-        self.command.args(own);
-        Yard { shown, ..self }
+    /// Runs the command through a wrapper such as `nsenter`: the new command line is `wrapper`,
+    /// followed by the current one.
+    pub(crate) fn within(mut self, wrapper: &[&str]) -> Yard {
+        let command_line = self.shown.clone();
+        let inner_argv = std::iter::once(self.command.get_program()).chain(self.command.get_args());
+        let inner_argv: Vec<OsString> = inner_argv.map(OsStr::to_os_string).collect();
+        self = self.replaced(wrapper);
+        self.command.args(inner_argv);
+        Yard { shown: command_line, ..self }
     }
 
-    /// Runs this in its place, with all that is set for it.
-    pub(crate) fn replaced(mut self, words: &[&str]) -> Yard {
-        let mut other = Command::new(words[0]);
-        other.args(&words[1..]);
+    /// Replaces the program and its arguments, but keeps the environment and the working directory.
+    pub(crate) fn replaced(mut self, argv: &[&str]) -> Yard {
+        let (program, args) = argv.split_first().expect("a command line has a program");
+        let mut replacement = Command::new(program);
+        replacement.args(args);
         for (name, value) in self.command.get_envs() {
             match value {
-                Some(value) => other.env(name, value),
-                None => other.env_remove(name),
+                Some(value) => replacement.env(name, value),
+                None => replacement.env_remove(name),
             };
         }
         if let Some(directory) = self.command.get_current_dir() {
-            other.current_dir(directory);
+            replacement.current_dir(directory);
         }
-        self.command = other;
-        self.shown = words.join(" ");
+        self.command = replacement;
+        self.shown = argv.join(" ");
         self
     }
 
-    /// How long it may take, in place of [`PATIENCE`].
+    /// Sets how long the command may take, instead of [`HANG_TIMEOUT`].
     pub(crate) fn timeout(self, timeout: Duration) -> Yard {
         Yard { timeout, ..self }
     }
 
-    /// What it reads from standard input.
+    /// Sets the text for the command's stdin.
     pub(crate) fn input(mut self, input: &str) -> Yard {
         self.input = input.into();
         self
     }
 
-    /// Starts it, and lets it run.
+    /// Starts the command, writes its input, and closes its stdin.
     pub(crate) fn spawn(mut self) -> Running {
         let input = std::mem::take(&mut self.input);
         let mut running = self.start();
-        let mut stdin = running.child.stdin.take().expect("it was piped");
-        // A program that does not read it may have ended; what it said counts.
+        let mut stdin = running.child.stdin.take().expect("the stream is piped");
+        // The write fails if the program has exited without reading. Its result then shows why.
         let _ = stdin.write_all(&input);
         running
     }
@@ -131,49 +137,56 @@ impl Yard {
     fn start(mut self) -> Running {
         self.command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = self.command.spawn().expect("yard can be started");
-        let out = gather(child.stdout.take().expect("it was piped"));
-        let err = gather(child.stderr.take().expect("it was piped"));
-        Running { child, out: Some(out), err: Some(err), shown: self.shown, timeout: self.timeout }
+        let stdout_reader = gather(child.stdout.take().expect("the stream is piped"));
+        let stderr_reader = gather(child.stderr.take().expect("the stream is piped"));
+        Running {
+            child,
+            out: Some(stdout_reader),
+            err: Some(stderr_reader),
+            shown: self.shown,
+            timeout: self.timeout,
+        }
     }
 
-    /// Starts it, and writes to it on a thread: it may not read.
+    /// Like [`Self::spawn`], but writes the input on another thread, so that this does not block if
+    /// the program never reads it.
     pub(crate) fn spawn_writing(mut self) -> Running {
         let input = std::mem::take(&mut self.input);
         let mut running = self.start();
-        let mut stdin = running.child.stdin.take().expect("it was piped");
+        let mut stdin = running.child.stdin.take().expect("the stream is piped");
         std::thread::spawn(move || drop(stdin.write_all(&input)));
         running
     }
 
-    /// Runs it to its end.
+    /// Runs the command to completion, whatever its exit code.
     pub(crate) fn run(self) -> Ran {
         self.spawn().end()
     }
 
-    /// Runs it; it must succeed.
+    /// Runs the command, and asserts that it succeeds.
     pub(crate) fn ok(self) -> Ran {
         self.exits(0)
     }
 
-    /// Runs it; it must end with this code.
-    pub(crate) fn exits(self, code: i32) -> Ran {
-        let ran = self.run();
-        assert_eq!(ran.code, code, "{ran}");
-        ran
+    /// Runs the command, and asserts that it exits with `exit_code`.
+    pub(crate) fn exits(self, exit_code: i32) -> Ran {
+        let result = self.run();
+        assert_eq!(result.code, exit_code, "{result}");
+        result
     }
 }
 
-/// Reads to the end, on a thread of its own: nobody may block on a full pipe.
-fn gather(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
+/// Reads a pipe to its end on a new thread, so that the program never blocks on a full pipe.
+fn gather(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
-        // What came before an error is what there is to show.
-        let _ = from.read_to_end(&mut bytes);
+        // After an error, the bytes that were read so far are still worth showing.
+        let _ = pipe.read_to_end(&mut bytes);
         String::from_utf8_lossy(&bytes).into_owned()
     })
 }
 
-/// One that runs. It does not outlive the test.
+/// A running command, which is killed when this is dropped.
 pub(crate) struct Running {
     child: Child,
     out: Option<JoinHandle<String>>,
@@ -183,56 +196,63 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// The id of its process.
+    /// The id of the command's process.
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits for its end.
+    /// Waits until the command exits.
     ///
     /// # Panics
-    /// If it takes too long.
+    /// If the command's timeout expires first.
     pub(crate) fn end(mut self) -> Ran {
-        let end = Instant::now() + self.timeout;
+        let deadline = Instant::now() + self.timeout;
         let status = loop {
             if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
                 break status;
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 let _ = self.child.kill();
-                let (out, err) = self.said();
-                panic!("{} takes longer than {:?}\n{out}{err}", self.shown, self.timeout);
+                let (stdout, stderr) = self.said();
+                panic!("{} takes longer than {:?}\n{stdout}{stderr}", self.shown, self.timeout);
             }
             std::thread::sleep(LOOK);
         };
-        let (out, err) = self.said();
-        // A signal has no code; no test expects one.
-        Ran { code: status.code().unwrap_or(-1), out, err, shown: self.shown.clone() }
+        let (stdout, stderr) = self.said();
+        // A process that was killed by a signal has no exit code. It gets -1, which no test
+        // expects.
+        Ran {
+            code: status.code().unwrap_or(-1),
+            out: stdout,
+            err: stderr,
+            shown: self.shown.clone(),
+        }
     }
 
-    /// Its code, if it has ended.
+    /// The exit code if the command has exited, or -1 if a signal killed it. Does not block.
     pub(crate) fn has_ended(&mut self) -> Option<i32> {
         let status = self.child.try_wait().expect("a child can be waited for")?;
         Some(status.code().unwrap_or(-1))
     }
 
+    /// Waits until both pipes are closed, and returns the stdout and stderr.
     fn said(&mut self) -> (String, String) {
-        let text = |thread: &mut Option<JoinHandle<String>>| {
+        let join_reader = |thread: &mut Option<JoinHandle<String>>| {
             thread.take().and_then(|thread| thread.join().ok()).unwrap_or_default()
         };
-        (text(&mut self.out), text(&mut self.err))
+        (join_reader(&mut self.out), join_reader(&mut self.err))
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // After `end` it is gone already.
+        // Both calls are harmless if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// One that has ended.
+/// The result of a command that has exited.
 #[derive(Debug)]
 pub(crate) struct Ran {
     pub(crate) code: i32,
@@ -242,12 +262,12 @@ pub(crate) struct Ran {
 }
 
 impl Ran {
-    /// The document that it printed.
+    /// Parses stdout as JSON.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("no JSON ({error}): {self}"))
     }
 
-    /// Each of these is somewhere on its standard error.
+    /// Asserts that stderr contains each of `parts`.
     pub(crate) fn says(&self, parts: &[&str]) -> &Ran {
         for part in parts {
             assert!(self.err.contains(part), "{part:?} is not on the standard error of {self}");
@@ -255,7 +275,7 @@ impl Ran {
         self
     }
 
-    /// Checks that the standard output has all of these.
+    /// Asserts that stdout contains each of `parts`.
     #[track_caller]
     pub(crate) fn prints(&self, parts: &[&str]) -> &Ran {
         for part in parts {
@@ -267,7 +287,7 @@ impl Ran {
 
 impl fmt::Display for Ran {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Ran { code, out, err, shown } = self;
-        write!(f, "{shown}\nended with {code}\n--- out\n{out}--- err\n{err}---")
+        let Ran { code: exit_code, out: stdout, err: stderr, shown: command_line } = self;
+        write!(f, "{command_line}\nended with {exit_code}\n--- out\n{stdout}--- err\n{stderr}---")
     }
 }
