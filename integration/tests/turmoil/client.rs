@@ -1,4 +1,5 @@
-//! A client that calls members at random, with requests that it asks again until it has an answer.
+//! A client that makes random calls, and retries each at one coordinator after another until it
+//! gets an answer or times out.
 
 use super::agent::GPUS;
 use super::initial_cluster::{MEMBERS, address};
@@ -17,78 +18,84 @@ use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{ClientTls, Expect, channel_over};
 
-/// How long one member may take.
+/// How long the client waits for one coordinator.
 const TRY: Duration = Duration::from_millis(400);
-/// How long a call is tried before its outcome is unknown; and now and then.
+/// How long a call is retried before its outcome counts as unknown.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// Replaces [`CALL_TIMEOUT`] for one call in four, so that histories contain unknown outcomes.
 const IMPATIENCE: Duration = Duration::from_millis(300);
-/// Calls that each client must get answered after the last fault.
+/// The number of answers that each client must get after the last fault.
 const AFTER: usize = 5;
+/// Clients change and read only this many of the most recent jobs.
+const RECENT_JOB_COUNT: usize = 3;
 
 type Jobs = JobServiceClient<tonic::transport::Channel>;
 
-/// A client.
+/// A simulated user of the job API.
 pub(crate) struct Client {
     requests: Requests,
     chance: Chance,
     world: World,
     tls: Arc<ClientTls>,
     wires: Wires,
+    /// The connection to each coordinator, once it has been opened.
     channels: Vec<Option<Jobs>>,
+    /// The index in `channels` of the coordinator to try next.
     at: usize,
 }
 
 impl Client {
-    /// Client `number` of `of`.
+    /// Creates one of `client_count` clients, which are numbered from 0.
     pub(crate) fn new(
         number: ClientNumber,
-        of: ClientNumber,
+        client_count: ClientNumber,
         seed: u64,
         identity: &Identity,
-        world: World,
+        shared: World,
     ) -> Client {
         Client {
-            requests: Requests::new(number, of),
+            requests: Requests::new(number, client_count),
             chance: Chance::new(seed, &format!("client {number}")),
-            wires: Wires::new(world.trace.clone()),
-            world,
+            wires: Wires::new(shared.trace.clone()),
+            world: shared,
             tls: ClientTls::new(identity).unwrap(),
             channels: (0..MEMBERS).map(|_| None).collect(),
             at: number as usize % MEMBERS as usize,
         }
     }
 
-    /// Calls until enough calls were answered after the last fault.
+    /// Makes calls until enough of them were answered after the last fault.
     pub(crate) async fn run(mut self) -> turmoil::Result {
         while !self.world.joined() {
             sleep(Duration::from_millis(10)).await;
         }
-        let mut after = 0;
-        while after < AFTER {
+        let mut answers_after_faults = 0;
+        while answers_after_faults < AFTER {
             sleep(Duration::from_millis(self.chance.within(1, 100))).await;
-            let healed = self.world.healed_ms().is_some();
-            let answered = self.call().await;
-            after += usize::from(healed && answered);
+            let is_healed = self.world.healed_ms().is_some();
+            let is_answered = self.call().await;
+            answers_after_faults += usize::from(is_healed && is_answered);
         }
         Ok(())
     }
 
-    /// Calls once; whether it was answered.
+    /// Makes one random call, and records its outcome. Returns whether it was answered.
     async fn call(&mut self) -> bool {
-        let jobs = self.world.latest_jobs(3);
-        let (request, call) = self.requests.next(&mut self.chance, &jobs);
-        let begun = self.world.recorder.begin(self.requests.client(), request, call, now_ms());
-        let patience = if self.chance.within(0, 4) == 0 { IMPATIENCE } else { PATIENCE };
-        let until = Instant::now() + patience;
-        while Instant::now() < until {
-            let asked = timeout(TRY.min(patience), self.ask(call, request)).await;
-            let status = match asked {
+        let jobs = self.world.latest_jobs(RECENT_JOB_COUNT);
+        let (request_id, call) = self.requests.next(&mut self.chance, &jobs);
+        let pending_call =
+            self.world.recorder.begin(self.requests.client(), request_id, call, now_ms());
+        let call_timeout = if self.chance.within(0, 4) == 0 { IMPATIENCE } else { PATIENCE };
+        let deadline = Instant::now() + call_timeout;
+        while Instant::now() < deadline {
+            let result = timeout(TRY.min(call_timeout), self.ask(call, request_id)).await;
+            let status = match result {
                 Ok(Ok((answer, index))) => {
                     if let Answer::Job(job) = answer {
                         self.world.know(job);
                     }
                     let outcome = Outcome::Answered { answer, index };
-                    self.world.recorder.end(begun, outcome, now_ms());
+                    self.world.recorder.end(pending_call, outcome, now_ms());
                     return true;
                 }
                 Ok(Err(status)) => Some(status),
@@ -101,14 +108,16 @@ impl Client {
         false
     }
 
-    /// Another member next time. One that did not answer may sit behind a broken connection.
+    /// Switches to the next coordinator after a failed try; `status` is `None` after a timeout.
+    /// After a timeout or a transport error, it also drops the connection, which may be broken.
     fn move_on(&mut self, call: Call, status: Option<&Status>) {
-        let lost = status.is_none_or(|status| std::error::Error::source(status).is_some());
-        if lost {
+        let is_transport_failure =
+            status.is_none_or(|status| std::error::Error::source(status).is_some());
+        if is_transport_failure {
             self.channels[self.at] = None;
         }
         if let Some(status) = status {
-            let passes = [
+            let retryable_codes = [
                 Code::Unavailable,
                 Code::DeadlineExceeded,
                 Code::Cancelled,
@@ -116,73 +125,83 @@ impl Client {
                 Code::Internal,
                 Code::ResourceExhausted,
             ];
-            assert!(lost || passes.contains(&status.code()), "{call:?}: {status:?}");
+            assert!(
+                is_transport_failure || retryable_codes.contains(&status.code()),
+                "{call:?}: {status:?}"
+            );
         }
         self.at = (self.at + 1) % self.channels.len();
     }
 
+    /// The client for the current coordinator.
     fn jobs(&mut self) -> Jobs {
-        let at = self.at;
+        let index = self.at;
         let tls = &self.tls;
-        let wires = &self.wires;
+        let connections = &self.wires;
         let connect = || {
-            let wires = wires.clone();
-            let dial = move |host, port| net::dial(host, port, wires.clone());
-            let to = address(at as u64 + 1);
+            let connections = connections.clone();
+            let dial = move |host, port| net::dial(host, port, connections.clone());
+            let target = address(index as u64 + 1);
             let expect = Expect::Any(PrincipalKind::Member);
-            JobServiceClient::new(channel_over(&to, tls, expect, dial).unwrap())
+            JobServiceClient::new(channel_over(&target, tls, expect, dial).unwrap())
         };
-        self.channels[at].get_or_insert_with(connect).clone()
+        self.channels[index].get_or_insert_with(connect).clone()
     }
 
-    /// Asks one member once.
+    /// Sends a call to the current coordinator, without retrying.
     async fn ask(
         &mut self,
         call: Call,
-        request: Option<u128>,
+        request_id: Option<u128>,
     ) -> Result<(Answer, Option<u64>), Status> {
-        let mut jobs = self.jobs();
-        let id = || bytes::Bytes::from(request.unwrap_or(0).to_be_bytes().to_vec());
-        let asked = match call {
-            Call::Submit(body) => {
-                let gpus = if moves(body) { 1 } else { GPUS + 1 };
+        let mut client = self.jobs();
+        let id_bytes = || bytes::Bytes::from(request_id.unwrap_or(0).to_be_bytes().to_vec());
+        let result = match call {
+            Call::Submit(file_number) => {
+                let gpus = if moves(file_number) { 1 } else { GPUS + 1 };
                 let resources = format!("resources: {{ gpus: {gpus} }}");
-                let spec = format!("name: job-{body}\ncommand: 'true'\n{resources}\n");
+                let spec = format!("name: job-{file_number}\ncommand: 'true'\n{resources}\n");
                 let submit_dir = "/srv".to_string();
-                let request =
-                    v1::SubmitRequest { request_id: id(), spec, submit_dir, ..Default::default() };
-                jobs.submit(request).await.map(|told| submitted(told.into_inner()))
+                let request = v1::SubmitRequest {
+                    request_id: id_bytes(),
+                    spec,
+                    submit_dir,
+                    ..Default::default()
+                };
+                client.submit(request).await.map(|response| submitted(response.into_inner()))
             }
             Call::Cancel(job_id) => {
-                let request = v1::CancelRequest { request_id: id(), job_id, ..Default::default() };
-                jobs.cancel(request).await.map(|told| changed(told.into_inner()))
+                let request =
+                    v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
+                client.cancel(request).await.map(|response| changed(response.into_inner()))
             }
             Call::Hold(job_id) => {
-                let request = v1::HoldRequest { request_id: id(), job_id, reason: "test".into() };
-                jobs.hold(request).await.map(|told| changed(told.into_inner()))
+                let request =
+                    v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
+                client.hold(request).await.map(|response| changed(response.into_inner()))
             }
             Call::Release(job_id) => {
-                let request = v1::ReleaseRequest { request_id: id(), job_id };
-                jobs.release(request).await.map(|told| changed(told.into_inner()))
+                let request = v1::ReleaseRequest { request_id: id_bytes(), job_id };
+                client.release(request).await.map(|response| changed(response.into_inner()))
             }
             Call::Show(job_id) => {
-                let told = jobs.get(v1::GetJobRequest { job_id }).await;
-                told.map(|told| shown(told.into_inner()))
+                let response = client.get(v1::GetJobRequest { job_id }).await;
+                response.map(|response| shown(response.into_inner()))
             }
         };
-        asked.or_else(refused)
+        result.or_else(refused)
     }
 }
 
-/// What a refusal of the state means. It names no entry.
+/// Converts an error that is a refusal by the state machine into an answer, which has no log index.
 fn refused(status: Status) -> Result<(Answer, Option<u64>), Status> {
     match refusal(&Refused::read(&status).reason) {
-        Some(refusal) => Ok((Answer::Refused(refusal), None)),
+        Some(reason) => Ok((Answer::Refused(reason), None)),
         None => Err(status),
     }
 }
 
-/// Milliseconds of the run.
+/// The simulated time: milliseconds since the run started.
 pub(crate) fn now_ms() -> u64 {
     let elapsed = turmoil::sim_elapsed().unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)

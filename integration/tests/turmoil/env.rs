@@ -1,5 +1,5 @@
-//! The machine of a member: a disk that forgets what was not flushed, a wall clock that steps,
-//! chance from the seed, and the network of turmoil.
+//! The simulated environment of a coordinator: a disk that loses unflushed writes, a wall clock
+//! that can jump, seeded randomness, and turmoil's network.
 
 use super::net::{self, Wires};
 use futures_util::future::BoxFuture;
@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use yard_coordinator::env::{Env, Folder, Job, Listener, MemoryDisk, Socket, TestEnv};
 
-/// What all wall clocks show when a run begins: the first of January 2026.
+/// The time on all wall clocks when a run starts: 1 January 2026.
 pub(crate) const WALL_MS: u64 = 1_767_225_600_000;
 
-/// How wrong a wall clock is, in milliseconds. Clones are the same clock.
+/// A wall clock's offset from the true time, in milliseconds. Clones share the offset.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WallClock(Arc<AtomicI64>);
 
@@ -23,7 +23,7 @@ impl WallClock {
     }
 }
 
-/// The machine as one life of a member sees it.
+/// The environment of one coordinator process, from its start until it is killed.
 pub(crate) struct SimEnv {
     machine: TestEnv,
     wall: WallClock,
@@ -31,11 +31,16 @@ pub(crate) struct SimEnv {
 }
 
 impl SimEnv {
-    /// Within a host of the simulation. `seed`: of this life.
-    pub(crate) fn new(disk: MemoryDisk, seed: u64, wall: WallClock, wires: Wires) -> SimEnv {
-        let run_ms = turmoil::sim_elapsed().unwrap_or_default().as_millis();
-        let wall_ms = WALL_MS + u64::try_from(run_ms).unwrap_or(0);
-        SimEnv { machine: TestEnv::new(disk, seed, wall_ms), wall, wires }
+    /// Call this inside a turmoil host. `seed` should differ for each start of the process.
+    pub(crate) fn new(
+        disk: MemoryDisk,
+        seed: u64,
+        clock_skew: WallClock,
+        connections: Wires,
+    ) -> SimEnv {
+        let elapsed_ms = turmoil::sim_elapsed().unwrap_or_default().as_millis();
+        let wall_ms = WALL_MS + u64::try_from(elapsed_ms).unwrap_or(0);
+        SimEnv { machine: TestEnv::new(disk, seed, wall_ms), wall: clock_skew, wires: connections }
     }
 }
 
@@ -68,8 +73,8 @@ impl Env for SimEnv {
         self.machine.worker(name, work)
     }
 
-    fn listen(&self, at: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        Box::pin(net::listen(at, self.wires.clone()))
+    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
+        Box::pin(net::listen(address, self.wires.clone()))
     }
 
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Socket>> {

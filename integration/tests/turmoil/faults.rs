@@ -1,126 +1,144 @@
-//! What goes wrong in a run, and when: all of it from the seed, before the run begins.
+//! The faults of a run and their times, which are all derived from the seed before the run starts.
 
 use super::initial_cluster::{MEMBERS, NODES};
 use crate::chance::Chance;
 use yard_coordinator::env::Crash;
 
-/// One thing that goes wrong, or ends.
+/// The start or the end of a fault. The first `u64` is a coordinator's id, unless noted otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// A member is killed.
+    /// Kills a coordinator.
     Kill(u64, Crash),
-    /// Whoever leads is killed, if somebody does.
+    /// Kills the leader, if there is one.
     KillLeader(Crash),
-    /// It starts again.
+    /// Restarts a coordinator.
     Start(u64),
-    /// So do all that were killed.
+    /// Restarts all coordinators that are not running.
     StartAll,
-    /// The disk of a member fails after so many more steps, and at each one from then on.
+    /// Makes a coordinator's disk fail permanently, after the given number of further operations.
     Break(u64, u64),
-    /// What two members send to each other arrives later, when the link is well again.
+    /// Holds back the messages between two coordinators.
     Hold(u64, u64),
-    /// The end of that.
+    /// Ends a `Hold`, and delivers the held messages.
     Release(u64, u64),
-    /// What two members send to each other is lost.
+    /// Drops the messages between two coordinators.
     Cut(u64, u64),
-    /// What the first sends to the second is lost.
+    /// Drops the messages from the first coordinator to the second.
     CutOneWay(u64, u64),
-    /// The end of either.
+    /// Ends either kind of partition.
     Mend(u64, u64),
-    /// A member is cut off from everybody, clients too.
+    /// Partitions a coordinator from all other hosts, including clients and nodes.
     Isolate(u64),
-    /// The end of that.
+    /// Ends an `Isolate`.
     Rejoin(u64),
-    /// A machine is cut off from all members, perhaps for so long that it is given up.
+    /// Partitions a node from all coordinators, possibly for so long that it is marked `Lost`.
     Lose(u32),
-    /// The end of that.
+    /// Ends a `DisconnectNode`.
     Find(u32),
-    /// Messages take up to so many milliseconds.
+    /// Sets the maximum latency of all messages, in milliseconds.
     Delay(u64),
-    /// A wall clock jumps by so many milliseconds.
+    /// Makes a coordinator's wall clock jump by the given milliseconds.
     Step(u64, i64),
-    /// A leader is asked to hand over to this member.
+    /// Asks the leader to transfer its leadership to this coordinator.
     Transfer(u64),
-    /// A member writes a snapshot.
+    /// Makes a coordinator write a snapshot.
     Snapshot(u64),
 }
 
-/// How long things go wrong, in milliseconds.
+/// The length of the period in which faults occur.
 pub(crate) const FAULTS_MS: u64 = 10_000;
-/// How long messages take at most when nothing is wrong, in milliseconds.
+/// The maximum latency of messages without a fault.
 pub(crate) const DELAY_MS: u64 = 4;
 
-/// The plan of a run: times in milliseconds from its begin, in order. At the end all is well.
+/// The faults of a seed, each with its time in milliseconds since the cluster formed, in order.
+/// Every outage ends within [`FAULT_PERIOD_MS`].
 pub(crate) fn plan(seed: u64) -> Vec<(u64, Fault)> {
-    let mut chance = Chance::new(seed, "faults");
-    let mut plan = Vec::new();
+    let mut rng = Chance::new(seed, "faults");
+    let mut schedule = Vec::new();
     let mut at_ms = 1_000;
-    // What is broken until when: a thing breaks anew only when it is whole.
-    let mut member_ms = [0; MEMBERS as usize + 1];
-    let mut nodes_ms = [0; NODES as usize];
-    let mut links_ms = [[0; MEMBERS as usize + 1]; MEMBERS as usize + 1];
+    // When the current fault of each coordinator, node and link ends. None of them gets a new fault
+    // before then.
+    let mut member_free_at_ms = [0; MEMBERS as usize + 1];
+    let mut node_free_at_ms = [0; NODES as usize];
+    let mut link_free_at_ms = [[0; MEMBERS as usize + 1]; MEMBERS as usize + 1];
     loop {
-        at_ms += chance.within(50, 1_500);
+        at_ms += rng.within(50, 1_500);
         if at_ms + 50 > FAULTS_MS {
             break;
         }
-        let lasts = chance.within(50, 3_000);
-        let until_ms = (at_ms + lasts).min(FAULTS_MS);
-        let one = chance.within(1, MEMBERS + 1);
-        let other = one % MEMBERS + 1;
-        let low = one.min(other) as usize;
-        let high = one.max(other) as usize;
-        let whole = links_ms[low][high] <= at_ms;
-        let mut pass = |begins, ends| {
-            plan.push((at_ms, begins));
-            plan.push((until_ms, ends));
+        let duration_ms = rng.within(50, 3_000);
+        let end_at_ms = (at_ms + duration_ms).min(FAULTS_MS);
+        let member = rng.within(1, MEMBERS + 1);
+        let peer = member % MEMBERS + 1;
+        let low_index = member.min(peer) as usize;
+        let high_index = member.max(peer) as usize;
+        let is_link_healthy = link_free_at_ms[low_index][high_index] <= at_ms;
+        let mut add_outage = |start, end| {
+            schedule.push((at_ms, start));
+            schedule.push((end_at_ms, end));
         };
-        match chance.within(0, 14) {
-            0..3 if member_ms[one as usize] <= at_ms => {
-                let crash = match chance.within(0, 3) {
-                    0 => Crash::Process,
-                    1 => Crash::Nothing,
-                    _ => Crash::Some(chance.next()),
-                };
-                pass(Fault::Kill(one, crash), Fault::Start(one));
-                member_ms[one as usize] = until_ms + 1;
+        // The patterns are weights out of 14. A fault whose target is busy is skipped.
+        match rng.within(0, 14) {
+            0..3 if member_free_at_ms[member as usize] <= at_ms => {
+                let crash = random_crash(&mut rng);
+                add_outage(Fault::Kill(member, crash), Fault::Start(member));
+                member_free_at_ms[member as usize] = end_at_ms + 1;
             }
-            3 | 4 if whole => pass(Fault::Hold(one, other), Fault::Release(one, other)),
-            5 if whole => pass(Fault::Cut(one, other), Fault::Mend(one, other)),
-            6 if whole => pass(Fault::CutOneWay(one, other), Fault::Mend(one, other)),
-            7 if links_ms.iter().flatten().all(|ms| *ms <= at_ms) => {
-                pass(Fault::Isolate(one), Fault::Rejoin(one));
-                links_ms = [[until_ms + 1; MEMBERS as usize + 1]; MEMBERS as usize + 1];
+            3 | 4 if is_link_healthy => {
+                add_outage(Fault::Hold(member, peer), Fault::Release(member, peer))
             }
-            8 => pass(Fault::Delay(chance.within(10, 60)), Fault::Delay(DELAY_MS)),
+            5 if is_link_healthy => add_outage(Fault::Cut(member, peer), Fault::Mend(member, peer)),
+            6 if is_link_healthy => {
+                add_outage(Fault::CutOneWay(member, peer), Fault::Mend(member, peer))
+            }
+            7 if link_free_at_ms.iter().flatten().all(|free_at_ms| *free_at_ms <= at_ms) => {
+                add_outage(Fault::Isolate(member), Fault::Rejoin(member));
+                link_free_at_ms = [[end_at_ms + 1; MEMBERS as usize + 1]; MEMBERS as usize + 1];
+            }
+            8 => add_outage(Fault::Delay(rng.within(10, 60)), Fault::Delay(DELAY_MS)),
             9 => {
-                let by_ms = chance.within(0, 7_200_000) as i64 - 3_600_000;
-                plan.push((at_ms, Fault::Step(one, by_ms)));
+                let jump_ms = rng.within(0, 7_200_000) as i64 - 3_600_000;
+                schedule.push((at_ms, Fault::Step(member, jump_ms)));
             }
-            10 => plan.push((at_ms, Fault::Transfer(one))),
-            11 => plan.push((at_ms, Fault::Snapshot(one))),
-            12 => {
-                let node = chance.within(0, u64::from(NODES)) as u32;
-                if nodes_ms[node as usize] <= at_ms {
-                    let until_ms = (at_ms + chance.within(500, 8_000)).min(FAULTS_MS);
-                    plan.push((at_ms, Fault::Lose(node)));
-                    plan.push((until_ms, Fault::Find(node)));
-                    nodes_ms[node as usize] = until_ms + 1;
-                }
-            }
-            13 if member_ms[one as usize] <= at_ms => {
-                plan.push((at_ms, Fault::Break(one, chance.within(1, 40))));
-                plan.push((until_ms, Fault::Kill(one, Crash::Some(chance.next()))));
-                plan.push((until_ms, Fault::Start(one)));
-                member_ms[one as usize] = until_ms + 1;
+            10 => schedule.push((at_ms, Fault::Transfer(member))),
+            11 => schedule.push((at_ms, Fault::Snapshot(member))),
+            12 => schedule.extend(random_node_outage(&mut rng, at_ms, &mut node_free_at_ms)),
+            13 if member_free_at_ms[member as usize] <= at_ms => {
+                schedule.push((at_ms, Fault::Break(member, rng.within(1, 40))));
+                schedule.push((end_at_ms, Fault::Kill(member, Crash::Some(rng.next()))));
+                schedule.push((end_at_ms, Fault::Start(member)));
+                member_free_at_ms[member as usize] = end_at_ms + 1;
             }
             _ => continue,
         }
-        if matches!(plan.last(), Some((_, Fault::Release(..) | Fault::Mend(..)))) {
-            links_ms[low][high] = until_ms + 1;
+        if matches!(schedule.last(), Some((_, Fault::Release(..) | Fault::Mend(..)))) {
+            link_free_at_ms[low_index][high_index] = end_at_ms + 1;
         }
     }
-    // Stable: what begins together stays in its order.
-    plan.sort_by_key(|(at_ms, _)| *at_ms);
-    plan
+    // The sort is stable, so faults with the same time keep their order.
+    schedule.sort_by_key(|(at_ms, _)| *at_ms);
+    schedule
+}
+
+fn random_crash(rng: &mut Chance) -> Crash {
+    match rng.within(0, 3) {
+        0 => Crash::Process,
+        1 => Crash::Nothing,
+        _ => Crash::Some(rng.next()),
+    }
+}
+
+/// The start and the end of a random node's outage. Empty if that node is already disconnected.
+fn random_node_outage(
+    rng: &mut Chance,
+    at_ms: u64,
+    node_free_at_ms: &mut [u64],
+) -> Vec<(u64, Fault)> {
+    let node = rng.within(0, u64::from(NODES)) as u32;
+    if node_free_at_ms[node as usize] > at_ms {
+        return Vec::new();
+    }
+    let end_at_ms = (at_ms + rng.within(500, 8_000)).min(FAULTS_MS);
+    node_free_at_ms[node as usize] = end_at_ms + 1;
+    vec![(at_ms, Fault::Lose(node)), (end_at_ms, Fault::Find(node))]
 }

@@ -1,4 +1,4 @@
-//! A member as the software of a host: starts from its folder and disk, and serves.
+//! Runs a real coordinator on a turmoil host.
 
 use super::env::{SimEnv, WallClock};
 use super::initial_cluster::{DISK, MEMBERS, PORT, address};
@@ -15,7 +15,7 @@ use yard_coordinator::raft::Update;
 use yard_coordinator::storage::Peer;
 use yard_coordinator::{Handle, Options, ServeError, Service};
 
-/// A member, across its lives.
+/// The parts of a coordinator that persist across its restarts.
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) id: u64,
@@ -25,62 +25,65 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// One life of it, until it is killed.
-    pub(crate) async fn live(self, world: World, seed: u64) -> turmoil::Result {
-        let Member { id, folder, disk, wall } = self;
-        let wires = Wires::new(world.trace.clone());
-        // Dropped after all tasks, as it is part of the host's own one.
-        let _last = wires.last();
-        world.born(id, wires.clone());
-        let env = Arc::new(SimEnv::new(disk, seed, wall, wires));
-        let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
-        let options = Options { disk: DISK, ..Options::new(folder, listen) };
+    /// Runs the coordinator until it is killed, or exits after an injected disk failure.
+    pub(crate) async fn live(self, shared: World, seed: u64) -> turmoil::Result {
+        let Member { id, folder: data_dir, disk, wall: clock_skew } = self;
+        let connections = Wires::new(shared.trace.clone());
+        // The guard belongs to the host's main future, so it is dropped after all spawned Tokio
+        // tasks.
+        let _close_guard = connections.last();
+        shared.born(id, connections.clone());
+        let env = Arc::new(SimEnv::new(disk, seed, clock_skew, connections));
+        let listen_address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
+        let options = Options { disk: DISK, ..Options::new(data_dir, listen_address) };
         let service = match Service::start(options, env).await {
             Ok(service) => service,
-            Err(_) if world.may_end(id) => return Ok(()),
+            Err(_) if shared.may_end(id) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
         let handle = service.handle();
         let (_, _, updates) = handle.raft().subscribe();
-        world.started(id, handle.clone());
-        let join = async {
-            if id == 1 && !world.joined() {
+        shared.started(id, handle.clone());
+        let form_cluster = async {
+            if id == 1 && !shared.joined() {
                 join(&handle).await;
-                world.set_joined();
+                shared.set_joined();
             }
             std::future::pending::<()>().await
         };
         tokio::select! {
-            ended = service.wait() => {
-                if world.may_end(id) && matches!(ended, Err(ServeError::Fatal(_))) {
+            result = service.wait() => {
+                if shared.may_end(id) && matches!(result, Err(ServeError::Fatal(_))) {
                     return Ok(());
                 }
-                Err(format!("member {id} ended by itself: {ended:?}").into())
+                Err(format!("coordinator {id} exited unexpectedly: {result:?}").into())
             }
-            () = watch(&world, id, updates) => Err(format!("member {id} tells no more").into()),
-            () = join => unreachable!("it stays"),
+            () = watch(&shared, id, updates) => {
+                Err(format!("the update stream of coordinator {id} has ended").into())
+            }
+            () = form_cluster => unreachable!("the future stays pending"),
         }
     }
 }
 
-/// Makes all members voters.
-async fn join(first: &Handle) {
-    let raft = first.raft();
+/// Waits until the first coordinator leads, and adds the others as voters.
+async fn join(first_coordinator: &Handle) {
+    let raft = first_coordinator.raft();
     let mut leadership = raft.leadership();
-    let leads = |now: &Leadership| matches!(now, Leadership::Leader { .. });
-    leadership.wait_for(leads).await.unwrap();
+    let is_leader = |role: &Leadership| matches!(role, Leadership::Leader { .. });
+    leadership.wait_for(is_leader).await.unwrap();
     for id in 2..=MEMBERS {
         raft.add_learner(MemberId(id), Peer { address: address(id) }).await.unwrap();
     }
-    let all: BTreeSet<MemberId> = (1..=MEMBERS).map(MemberId).collect();
-    raft.change_membership(all).await.unwrap();
+    let voters: BTreeSet<MemberId> = (1..=MEMBERS).map(MemberId).collect();
+    raft.change_membership(voters).await.unwrap();
 }
 
-/// Writes down what it applies.
-async fn watch(world: &World, id: u64, mut updates: Subscription) {
+/// Records each entry that the coordinator applies.
+async fn watch(shared: &World, id: u64, mut updates: Subscription) {
     while let Ok(update) = updates.next().await {
         match update {
-            Update::Entry(entry) => world.applied(id, &entry),
+            Update::Entry(entry) => shared.applied(id, &entry),
             Update::Replaced(_) => (),
         }
     }

@@ -1,11 +1,12 @@
-//! Connections over the network of turmoil, and a trace of all that goes over them.
+//! Connections over turmoil's network, and a trace of all messages on them.
 //!
-//! What is written at once travels at once. The trace holds who sent to whom, when, and in which
-//! order, and no bytes: keys and signatures differ from run to run, in length too, and responses
-//! carry a date by the clock of the machine.
+//! Each write is one message. The trace records its sender, receiver, time and order, but not its
+//! bytes: keys and signatures differ from run to run, even in length, and responses carry a date
+//! from the real clock.
 //!
-//! When a process dies its connections are closed in the order in which they were opened. tokio
-//! drops tasks in an order that depends on everything that ever ran in the test's process.
+//! When a process dies, its connections are closed in the order in which they were opened.
+//! Otherwise runs would differ, because Tokio drops its tasks in an order that depends on
+//! everything that ran earlier in the test's process.
 
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
@@ -21,10 +22,10 @@ use tokio::time::timeout;
 use turmoil::net::{TcpListener, TcpStream};
 use yard_coordinator::env::{Listener, Socket};
 
-/// How long opening a connection may take, as over TCP.
+/// How long opening a connection may take, as with real TCP.
 const DIAL: Duration = Duration::from_secs(3);
 
-/// A message, as far as it is the same in every run of a seed.
+/// The properties of a message that are the same in every run of a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(crate) at_us: u128,
@@ -32,15 +33,15 @@ pub(crate) struct Sent {
     pub(crate) to: SocketAddr,
 }
 
-/// All messages in their order. Clones are the same one.
+/// All messages, in order. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Trace(Arc<Mutex<Vec<Sent>>>);
 
 impl Trace {
     fn add(&self, from: SocketAddr, to: SocketAddr) {
         let at_us = turmoil::sim_elapsed().unwrap_or_default().as_micros();
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.push(Sent { at_us, from, to });
+        let mut messages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        messages.push(Sent { at_us, from, to });
     }
 
     pub(crate) fn messages(&self) -> Vec<Sent> {
@@ -48,7 +49,7 @@ impl Trace {
     }
 }
 
-/// The connections of one process. Clones are those of the same one.
+/// The connections of one simulated process. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Wires {
     trace: Trace,
@@ -59,17 +60,19 @@ pub(crate) struct Wires {
 struct Open {
     opened: u64,
     dying: bool,
-    /// What was dropped since it is dying, by the order of opening.
+    /// The streams that were dropped while the process was dying, by the order in which they were
+    /// opened. They stay open until the [`CloseGuard`] is dropped.
     dropped: BTreeMap<u64, TcpStream>,
 }
 
-/// Closes the connections of a process that died. Held by what is dropped last.
+/// Closes the connections of a dead process, in order, when it is dropped. It must be dropped after
+/// all of them.
 pub(crate) struct Last(Arc<Mutex<Open>>);
 
 impl Drop for Last {
     fn drop(&mut self) {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while let Some((_, stream)) = open.dropped.pop_first() {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some((_, stream)) = state.dropped.pop_first() {
             drop(stream);
         }
     }
@@ -80,7 +83,7 @@ impl Wires {
         Wires { trace, open: Arc::default() }
     }
 
-    /// The process is about to be killed.
+    /// Marks the process as about to be killed, which defers the closing of its connections.
     pub(crate) fn die(&self) {
         self.open.lock().unwrap_or_else(PoisonError::into_inner).dying = true;
     }
@@ -90,20 +93,27 @@ impl Wires {
     }
 
     fn traced(&self, stream: TcpStream) -> io::Result<Socket> {
-        let own = stream.local_addr()?;
-        let other = stream.peer_addr()?;
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.opened += 1;
-        let nth = open.opened;
-        drop(open);
-        Ok(Box::new(Traced { stream: Some(stream), nth, wires: self.clone(), own, other }))
+        let local_address = stream.local_addr()?;
+        let peer_address = stream.peer_addr()?;
+        let mut state = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        state.opened += 1;
+        let open_order = state.opened;
+        drop(state);
+        Ok(Box::new(Traced {
+            stream: Some(stream),
+            nth: open_order,
+            wires: self.clone(),
+            own: local_address,
+            other: peer_address,
+        }))
     }
 }
 
-/// A connection that is written down.
+/// A connection that adds its writes to the trace.
 struct Traced {
-    /// There until it is dropped.
+    /// `None` only during the drop.
     stream: Option<TcpStream>,
+    /// The connection's position among those that its process has opened.
     nth: u64,
     wires: Wires,
     own: SocketAddr,
@@ -112,17 +122,17 @@ struct Traced {
 
 impl Traced {
     fn stream(&mut self) -> Pin<&mut TcpStream> {
-        Pin::new(self.stream.as_mut().expect("it is not dropped yet"))
+        Pin::new(self.stream.as_mut().expect("the stream is not dropped yet"))
     }
 }
 
 impl Drop for Traced {
     fn drop(&mut self) {
-        let mut open = self.wires.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if open.dying
+        let mut state = self.wires.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.dying
             && let Some(stream) = self.stream.take()
         {
-            open.dropped.insert(self.nth, stream);
+            state.dropped.insert(self.nth, stream);
         }
     }
 }
@@ -158,15 +168,15 @@ impl AsyncWrite for Traced {
 }
 
 /// Opens a connection.
-pub(crate) async fn dial(host: String, port: u16, wires: Wires) -> io::Result<Socket> {
+pub(crate) async fn dial(host: String, port: u16, connections: Wires) -> io::Result<Socket> {
     let stream = timeout(DIAL, TcpStream::connect((host, port))).await;
     let stream = stream.map_err(|_| io::ErrorKind::TimedOut)??;
-    wires.traced(stream)
+    connections.traced(stream)
 }
 
 type Accept = BoxFuture<'static, io::Result<(TcpStream, SocketAddr)>>;
 
-/// Connections of others.
+/// A stream of incoming connections, which are traced too.
 struct Listening {
     listener: Arc<TcpListener>,
     next: Accept,
@@ -179,10 +189,13 @@ fn accept(listener: &Arc<TcpListener>) -> Accept {
 }
 
 /// Listens for connections.
-pub(crate) async fn listen(at: SocketAddr, wires: Wires) -> io::Result<Box<dyn Listener>> {
-    let listener = Arc::new(TcpListener::bind(at).await?);
-    let next = accept(&listener);
-    Ok(Box::new(Listening { listener, next, wires }))
+pub(crate) async fn listen(
+    address: SocketAddr,
+    connections: Wires,
+) -> io::Result<Box<dyn Listener>> {
+    let listener = Arc::new(TcpListener::bind(address).await?);
+    let pending_accept = accept(&listener);
+    Ok(Box::new(Listening { listener, next: pending_accept, wires: connections }))
 }
 
 impl Stream for Listening {
@@ -191,8 +204,8 @@ impl Stream for Listening {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let accepted = ready!(self.next.as_mut().poll(cx));
         self.next = accept(&self.listener);
-        let traced = |(stream, address)| Ok((self.wires.traced(stream)?, address));
-        Poll::Ready(Some(accepted.and_then(traced)))
+        let wrap = |(stream, address)| Ok((self.wires.traced(stream)?, address));
+        Poll::Ready(Some(accepted.and_then(wrap)))
     }
 }
 

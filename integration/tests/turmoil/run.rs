@@ -1,4 +1,5 @@
-//! One run: a cluster, clients and faults from a seed; then both checkers.
+//! Runs one simulation, with a cluster, clients and faults from a seed. Then it replays the
+//! clients' history against the Raft log, and checks it for linearizability.
 
 use super::agent::Agent;
 use super::client::Client;
@@ -25,42 +26,46 @@ use yard_integration::model::Record;
 use yard_integration::objects::{self, Sight};
 use yard_integration::replay::{self, Needs};
 
-/// Clients of a run.
 const CLIENTS: u32 = 3;
-/// How long it may take after the last fault until every client got its answers, in milliseconds.
+/// How long after the last fault it may take until every client has its answers.
 const LIVE_MS: u64 = 20_000;
-/// How long it may take from there until all members have the same state, in milliseconds.
+/// How long it may then take until all coordinators have the same state.
 const AGREE_MS: u64 = 5_000;
-/// What a run must have in it to prove anything.
+/// The calls that a history must contain for its check to be meaningful.
 const NEEDS: Needs = Needs { answered_min: 100, unknown_max: 60 };
 
-/// What a run left.
+/// Everything that a run has recorded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Ran {
     pub(crate) messages: Vec<Sent>,
     pub(crate) history: History,
     pub(crate) log: Vec<Record>,
     pub(crate) sights: Vec<Sight>,
+    /// The encoded state on which all coordinators agreed at the end.
     pub(crate) state: Vec<u8>,
-    /// From the last fault until every client got its answers, and until all members were the same.
+    /// The time from the last fault until every client had its answers.
     pub(crate) live_after_ms: u64,
+    /// The time from the last fault until all coordinators had the same state.
     pub(crate) same_after_ms: u64,
-    /// When leaders were killed on purpose.
+    /// When [`Fault::KillLeader`] killed a leader.
     pub(crate) kills_ms: Vec<u64>,
 }
 
 impl Ran {
-    /// How long after this time the first change was answered that was not on its way already.
-    pub(crate) fn back_after_ms(&self, from_ms: u64) -> u64 {
-        let changes = self.history.operations.iter().filter(|one| !one.call.is_read());
-        let ends = changes.filter_map(|one| one.ended).map(|ended| ended.at_ms);
-        // What was answered before the end arrives a few milliseconds later.
-        let after = ends.filter(|at_ms| *at_ms > from_ms + 5 * DELAY_MS).min();
-        after.map_or(u64::MAX, |at_ms| at_ms - from_ms)
+    /// The time from a leader's death until the next answer to a write, ignoring answers that were
+    /// already in flight.
+    pub(crate) fn back_after_ms(&self, killed_at_ms: u64) -> u64 {
+        let writes = self.history.operations.iter().filter(|operation| !operation.call.is_read());
+        let answers_at_ms = writes.filter_map(|write| write.ended).map(|moment| moment.at_ms);
+        // Answers that were sent before the kill still arrive for a few milliseconds.
+        let in_flight_ms = 5 * DELAY_MS;
+        let resumed_at_ms =
+            answers_at_ms.filter(|at_ms| *at_ms > killed_at_ms + in_flight_ms).min();
+        resumed_at_ms.map_or(u64::MAX, |at_ms| at_ms - killed_at_ms)
     }
 }
 
-/// Tells how to run a seed again, if the test fails.
+/// Holds a seed, and prints the command that reruns it if the test panics.
 struct Telltale(u64);
 
 impl Drop for Telltale {
@@ -75,26 +80,29 @@ impl Drop for Telltale {
     }
 }
 
+/// A simulation in progress.
 struct Run<'a> {
     sim: Sim<'a>,
     world: World,
     members: Vec<Member>,
+    /// The faults that are still to come, with their times since the cluster formed.
     plan: VecDeque<(u64, Fault)>,
-    /// When leaders were killed.
+    /// When [`Fault::KillLeader`] killed a leader.
     kills_ms: Vec<u64>,
 }
 
-/// Runs a seed and checks what came of it.
+/// Runs a seed with its random faults, and checks the result.
 pub(crate) fn run(seed: u64) -> Ran {
-    let _telltale = Telltale(seed);
+    let _rerun_hint = Telltale(seed);
     run_plan(seed, plan(seed), |_| ())
 }
 
-/// Runs a seed with faults of one's own. `before`: what is done to the cluster before it starts.
-pub(crate) fn run_plan(seed: u64, plan: Vec<(u64, Fault)>, before: fn(&Made)) -> Ran {
-    let made = Made::new(seed);
-    before(&made);
-    let world = World::default();
+/// Runs a seed with the given faults, and checks the result. `prepare` can modify the cluster
+/// before it starts.
+pub(crate) fn run_plan(seed: u64, schedule: Vec<(u64, Fault)>, prepare: fn(&Made)) -> Ran {
+    let cluster = Made::new(seed);
+    prepare(&cluster);
+    let shared = World::default();
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
         .epoch(SystemTime::UNIX_EPOCH)
@@ -107,52 +115,57 @@ pub(crate) fn run_plan(seed: u64, plan: Vec<(u64, Fault)>, before: fn(&Made)) ->
         .build();
     let mut members = Vec::new();
     for id in 1..=MEMBERS {
-        let wall = WallClock::default();
-        let member = Member { id, folder: made.folder(id), disk: made.disk(id), wall };
-        let software = member.clone();
-        let lives = Rc::new(Cell::new(0));
-        let world = world.clone();
+        let clock_skew = WallClock::default();
+        let member =
+            Member { id, folder: cluster.folder(id), disk: cluster.disk(id), wall: clock_skew };
+        let coordinator = member.clone();
+        let start_count = Rc::new(Cell::new(0));
+        let shared = shared.clone();
         sim.host(host(id), move || {
-            let life = lives.replace(lives.get() + 1);
-            software.clone().live(world.clone(), seed ^ id << 32 ^ life << 48)
+            let start_number = start_count.replace(start_count.get() + 1);
+            coordinator.clone().live(shared.clone(), seed ^ id << 32 ^ start_number << 48)
         });
         members.push(member);
     }
     for number in 0..CLIENTS {
-        let client = Client::new(number, CLIENTS, seed, &made.admin, world.clone());
+        let client = Client::new(number, CLIENTS, seed, &cluster.admin, shared.clone());
         sim.client(format!("c{number}"), client.run());
     }
-    for (node, identity) in (0..NODES).zip(&made.agents) {
-        let world = world.clone();
-        let agent = move || Agent::new(node, seed, identity, world.clone()).run();
-        sim.host(machine(node), agent);
+    for (node, identity) in (0..NODES).zip(&cluster.agents) {
+        let shared = shared.clone();
+        let run_agent = move || Agent::new(node, seed, identity, shared.clone()).run();
+        sim.host(machine(node), run_agent);
     }
-    let mut run = Run { sim, world, members, plan: plan.into(), kills_ms: Vec::new() };
-    let live_after_ms = run.drive();
-    let state = run.agree();
-    let same_after_ms = run.now_ms() - run.world.healed_ms().expect("it is live");
-    let ran = Ran {
-        messages: run.world.trace.messages(),
-        history: run.world.recorder.history(),
-        log: run.world.log(),
-        sights: run.world.sights(),
-        state,
-        live_after_ms,
-        same_after_ms,
-        kills_ms: run.kills_ms,
+    let mut simulation =
+        Run { sim, world: shared, members, plan: schedule.into(), kills_ms: Vec::new() };
+    let recovery_duration_ms = simulation.drive();
+    let final_state = simulation.agree();
+    let convergence_duration_ms =
+        simulation.now_ms() - simulation.world.healed_ms().expect("all faults have ended");
+    let result = Ran {
+        messages: simulation.world.trace.messages(),
+        history: simulation.world.recorder.history(),
+        log: simulation.world.log(),
+        sights: simulation.world.sights(),
+        state: final_state,
+        live_after_ms: recovery_duration_ms,
+        same_after_ms: convergence_duration_ms,
+        kills_ms: simulation.kills_ms,
     };
-    check(&ran);
-    ran
+    check(&result);
+    result
 }
 
-fn check(ran: &Ran) {
-    let told = || ran.history.operations.iter().map(|one| format!("\n  {one}")).collect::<String>();
-    replay::check(&ran.history, &ran.log, NEEDS).unwrap_or_else(|wrong| {
-        panic!("{wrong}\nthe history:{}", told());
+fn check(result: &Ran) {
+    let format_history = || -> String {
+        result.history.operations.iter().map(|operation| format!("\n  {operation}")).collect()
+    };
+    replay::check(&result.history, &result.log, NEEDS).unwrap_or_else(|violation| {
+        panic!("{violation}\nthe history:{}", format_history());
     });
-    let found = objects::check(&ran.history, &ran.sights, moves, Bounds::default());
-    let checked = found.unwrap_or_else(|found| panic!("{found}\nthe history:{}", told()));
-    assert!(checked.jobs >= 10 && ran.sights.len() >= 10, "{checked:?}");
+    let coverage = objects::check(&result.history, &result.sights, moves, Bounds::default())
+        .unwrap_or_else(|error| panic!("{error}\nthe history:{}", format_history()));
+    assert!(coverage.jobs >= 10 && result.sights.len() >= 10, "{coverage:?}");
 }
 
 impl Run<'_> {
@@ -160,42 +173,46 @@ impl Run<'_> {
         u64::try_from(self.sim.elapsed().as_millis()).unwrap()
     }
 
+    /// Advances the simulation by one tick. Returns whether all clients have finished.
     fn step(&mut self) -> bool {
-        let over = self.sim.step();
-        if let Some(wrong) = self.world.wrong() {
-            panic!("at {} ms: {wrong}", self.now_ms());
+        let are_clients_done = self.sim.step();
+        if let Some(violation) = self.world.wrong() {
+            panic!("at {} ms: {violation}", self.now_ms());
         }
-        over.unwrap_or_else(|error| panic!("at {} ms: {error}", self.now_ms()))
+        are_clients_done.unwrap_or_else(|error| panic!("at {} ms: {error}", self.now_ms()))
     }
 
-    /// Lets it go wrong and get well; how long it took until all clients were served again.
+    /// Injects the faults, and runs until all clients have finished. Returns how long that took
+    /// after the last fault.
     fn drive(&mut self) -> u64 {
         while !self.world.joined() {
             self.step();
-            assert!(self.now_ms() < 60_000, "the members do not find each other");
+            assert!(self.now_ms() < 60_000, "the cluster does not form");
         }
-        let began_ms = self.now_ms();
-        let healed_ms = began_ms + self.plan.back().map_or(0, |(last_ms, _)| *last_ms);
+        let formed_at_ms = self.now_ms();
+        let healed_at_ms = formed_at_ms + self.plan.back().map_or(0, |(last_at_ms, _)| *last_at_ms);
         loop {
             let now_ms = self.now_ms();
             while let Some((_, fault)) =
-                self.plan.pop_front_if(|(at_ms, _)| began_ms + *at_ms <= now_ms)
+                self.plan.pop_front_if(|(at_ms, _)| formed_at_ms + *at_ms <= now_ms)
             {
                 self.inject(fault);
             }
-            if now_ms >= healed_ms && self.world.healed_ms().is_none() {
+            if now_ms >= healed_at_ms && self.world.healed_ms().is_none() {
                 assert!(self.plan.is_empty(), "{:?}", self.plan);
                 self.world.heal(now_ms);
             }
             if self.step() {
-                return self.now_ms() - healed_ms;
+                return self.now_ms() - healed_at_ms;
             }
-            assert!(now_ms < healed_ms + LIVE_MS, "not live {LIVE_MS} ms after the last fault");
+            assert!(
+                now_ms < healed_at_ms + LIVE_MS,
+                "the clients do not finish after the last fault"
+            );
         }
     }
 
     fn inject(&mut self, fault: Fault) {
-        let name = |member: u64| host(member);
         match fault {
             Fault::Kill(member, crash) => self.kill(member, crash),
             Fault::KillLeader(crash) => {
@@ -205,8 +222,8 @@ impl Run<'_> {
                 }
             }
             Fault::StartAll => (1..=MEMBERS).for_each(|member| {
-                if !self.sim.is_host_running(name(member)) {
-                    self.sim.bounce(name(member));
+                if !self.sim.is_host_running(host(member)) {
+                    self.sim.bounce(host(member));
                 }
             }),
             Fault::Break(member, steps) => {
@@ -214,29 +231,31 @@ impl Run<'_> {
                 disk.fail_at(disk.steps() + steps);
                 self.world.let_end(member);
             }
-            Fault::Start(member) => self.sim.bounce(name(member)),
-            Fault::Hold(one, other) => self.sim.hold(name(one), name(other)),
-            Fault::Release(one, other) => self.sim.release(name(one), name(other)),
-            Fault::Cut(one, other) => self.sim.partition(name(one), name(other)),
-            Fault::CutOneWay(one, other) => self.sim.partition_oneway(name(one), name(other)),
-            Fault::Mend(one, other) => self.sim.repair(name(one), name(other)),
+            Fault::Start(member) => self.sim.bounce(host(member)),
+            Fault::Hold(member, peer) => self.sim.hold(host(member), host(peer)),
+            Fault::Release(member, peer) => self.sim.release(host(member), host(peer)),
+            Fault::Cut(member, peer) => self.sim.partition(host(member), host(peer)),
+            Fault::CutOneWay(member, peer) => self.sim.partition_oneway(host(member), host(peer)),
+            Fault::Mend(member, peer) => self.sim.repair(host(member), host(peer)),
             Fault::Isolate(member) => {
-                self.others(member).for_each(|other| self.sim.partition(name(member), other));
+                self.others(member).for_each(|peer| self.sim.partition(host(member), peer));
             }
             Fault::Rejoin(member) => {
-                self.others(member).for_each(|other| self.sim.repair(name(member), other));
+                self.others(member).for_each(|peer| self.sim.repair(host(member), peer));
             }
             Fault::Lose(node) => (1..=MEMBERS).for_each(|member| {
-                self.sim.partition(machine(node), name(member));
+                self.sim.partition(machine(node), host(member));
             }),
             Fault::Find(node) => (1..=MEMBERS).for_each(|member| {
-                self.sim.repair(machine(node), name(member));
+                self.sim.repair(machine(node), host(member));
             }),
-            Fault::Delay(ms) => self.sim.set_max_message_latency(Duration::from_millis(ms)),
-            Fault::Step(member, by_ms) => self.members[member as usize - 1].wall.step(by_ms),
+            Fault::Delay(latency_ms) => {
+                self.sim.set_max_message_latency(Duration::from_millis(latency_ms))
+            }
+            Fault::Step(member, jump_ms) => self.members[member as usize - 1].wall.step(jump_ms),
             Fault::Transfer(member) => {
                 if let Some((_, leader)) = self.leader() {
-                    // It is asked; whether it does, and when, is its own business.
+                    // This only requests the transfer, which may or may not happen.
                     let _ = leader.raft().transfer_leadership(MemberId(member)).now_or_never();
                 }
             }
@@ -248,48 +267,54 @@ impl Run<'_> {
         }
     }
 
-    /// Kills a member: its process, or its machine, of which nobody hears anything any more.
+    /// Kills a coordinator. After a power loss, unlike a process crash, peers do not see its
+    /// connections close: a temporary partition drops those packets.
     fn kill(&mut self, member: u64, crash: Crash) {
-        let off = crash != Crash::Process;
-        if off {
-            self.others(member).for_each(|other| self.sim.partition(host(member), other));
+        let is_power_loss = crash != Crash::Process;
+        if is_power_loss {
+            self.others(member).for_each(|peer| self.sim.partition(host(member), peer));
         }
-        // Before its software is dropped: it is as if it had stopped in the midst of it.
+        // Crash the disk first, so that nothing more is written while the coordinator is dropped.
         self.members[member as usize - 1].disk.crash(crash);
         self.world.dies(member);
         self.sim.crash(host(member));
-        if off {
-            self.others(member).for_each(|other| self.sim.repair(host(member), other));
+        if is_power_loss {
+            self.others(member).for_each(|peer| self.sim.repair(host(member), peer));
         }
     }
 
-    /// The member that leads, as far as it knows.
+    /// A coordinator that considers itself the leader, with its id.
     fn leader(&self) -> Option<(u64, Handle)> {
-        let leads = |now: &Leadership| matches!(now, Leadership::Leader { .. });
+        let is_leader = |role: &Leadership| matches!(role, Leadership::Leader { .. });
         let mut running = self.world.running().into_iter();
-        running.find(|(_, handle)| leads(&handle.raft().leadership().borrow()))
+        running.find(|(_, handle)| is_leader(&handle.raft().leadership().borrow()))
     }
 
+    /// The names of all hosts except this coordinator's.
     fn others(&self, member: u64) -> impl Iterator<Item = String> + use<> {
-        let members = (1..=MEMBERS).filter(move |other| *other != member).map(host);
+        let members = (1..=MEMBERS).filter(move |id| *id != member).map(host);
         let clients = (0..CLIENTS).map(|client| format!("c{client}"));
         members.chain(clients).chain((0..NODES).map(machine))
     }
 
-    /// Waits until all members have the same state, byte for byte, and gives it.
+    /// Waits until all coordinators have applied the same index, asserts that their states are
+    /// equal byte for byte, and returns the encoded state.
     fn agree(&mut self) -> Vec<u8> {
-        let until_ms = self.now_ms() + AGREE_MS;
+        let deadline_at_ms = self.now_ms() + AGREE_MS;
         loop {
             let running = self.world.running();
             let states: Vec<_> = running.values().map(|handle| handle.raft().state()).collect();
-            let same = states.iter().all(|(index, _)| *index == states[0].0);
-            if states.len() == MEMBERS as usize && same {
-                let bytes: Vec<_> = states.iter().map(|(_, state)| state.to_bytes()).collect();
-                assert!(bytes.iter().all(|one| *one == bytes[0]), "the members differ");
-                assert_eq!(states[0].1.check(), []);
-                return bytes.into_iter().next().unwrap();
+            if let [(first_index, first_state), ..] = &states[..]
+                && states.len() == MEMBERS as usize
+                && states.iter().all(|(index, _)| index == first_index)
+            {
+                let encoded = first_state.to_bytes();
+                let are_equal = states.iter().all(|(_, state)| state.to_bytes() == encoded);
+                assert!(are_equal, "the coordinators' states differ");
+                assert_eq!(first_state.check(), []);
+                return encoded;
             }
-            assert!(self.now_ms() < until_ms, "the members do not come together");
+            assert!(self.now_ms() < deadline_at_ms, "the coordinators do not converge");
             self.step();
         }
     }

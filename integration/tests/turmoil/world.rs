@@ -1,4 +1,4 @@
-//! What all parts of a run share, and what they write down.
+//! The state that all simulated hosts of a run share, and the observations that they record.
 
 use super::net::{Trace, Wires};
 use crate::teller::Teller;
@@ -10,7 +10,7 @@ use yard_integration::history::Recorder;
 use yard_integration::model::{Gpu, Record};
 use yard_integration::objects::{GpuStep, Sight};
 
-/// What is shared. Clones are the same one.
+/// A handle to the shared state. Clones refer to the same state.
 #[derive(Clone, Default)]
 pub(crate) struct World {
     pub(crate) recorder: Recorder,
@@ -20,18 +20,20 @@ pub(crate) struct World {
 
 #[derive(Default)]
 struct Inner {
-    /// Connections of members that live, and members that run.
+    /// The connections of each coordinator process, from the moment that it starts.
     wires: BTreeMap<u64, Wires>,
+    /// The coordinators that have finished starting up.
     running: BTreeMap<u64, Handle>,
-    /// What was applied, by index; the same on every member.
+    /// The applied entries by index, which must be the same on every coordinator.
     log: BTreeMap<u64, Arc<AppliedEntry>>,
-    /// Jobs that clients know.
+    /// The ids of the jobs that the clients have submitted, oldest first.
     jobs: Vec<u64>,
-    /// What agents saw of their GPUs.
+    /// The allocations and releases of GPUs that the agents have observed.
     sights: Vec<Sight>,
-    /// Members whose disk fails: they must end by themselves.
+    /// The coordinators with an injected disk failure, which are expected to exit.
     may_end: BTreeSet<u64>,
     joined: bool,
+    /// The first safety violation.
     wrong: Option<String>,
     /// When the last fault ended.
     healed_ms: Option<u64>,
@@ -42,17 +44,17 @@ impl World {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A member begins to live.
-    pub(crate) fn born(&self, member: u64, wires: Wires) {
-        self.inner().wires.insert(member, wires);
+    /// Registers the connections of a coordinator process that is starting.
+    pub(crate) fn born(&self, member: u64, connections: Wires) {
+        self.inner().wires.insert(member, connections);
     }
 
-    /// A member runs.
+    /// Registers a coordinator that has finished starting up.
     pub(crate) fn started(&self, member: u64, handle: Handle) {
         self.inner().running.insert(member, handle);
     }
 
-    /// A member may end by itself, in this life.
+    /// Allows a coordinator to exit on its own, until it is killed.
     pub(crate) fn let_end(&self, member: u64) {
         self.inner().may_end.insert(member);
     }
@@ -61,25 +63,25 @@ impl World {
         self.inner().may_end.contains(&member)
     }
 
-    /// A member is about to be killed.
+    /// Unregisters a coordinator that is about to be killed.
     pub(crate) fn dies(&self, member: u64) {
         let mut inner = self.inner();
         inner.may_end.remove(&member);
         let handle = inner.running.remove(&member);
-        let wires = inner.wires.remove(&member);
+        let connections = inner.wires.remove(&member);
         drop(inner);
-        if let Some(wires) = wires {
-            wires.die();
+        if let Some(connections) = connections {
+            connections.die();
         }
         drop(handle);
     }
 
-    /// Those that run.
+    /// The running coordinators, by id.
     pub(crate) fn running(&self) -> BTreeMap<u64, Handle> {
         self.inner().running.clone()
     }
 
-    /// Whether all members are voters.
+    /// Whether the cluster has formed: all coordinators are voters.
     pub(crate) fn joined(&self) -> bool {
         self.inner().joined
     }
@@ -88,7 +90,7 @@ impl World {
         self.inner().joined = true;
     }
 
-    /// All faults are over.
+    /// Records that all faults have ended.
     pub(crate) fn heal(&self, at_ms: u64) {
         self.inner().healed_ms = Some(at_ms);
     }
@@ -97,7 +99,7 @@ impl World {
         self.inner().healed_ms
     }
 
-    /// A job that clients may use from now on.
+    /// Adds a job that the clients' calls may refer to from now on.
     pub(crate) fn know(&self, job: u64) {
         let mut inner = self.inner();
         if !inner.jobs.contains(&job) {
@@ -105,50 +107,52 @@ impl World {
         }
     }
 
-    /// The jobs that were known last.
-    pub(crate) fn latest_jobs(&self, many: usize) -> Vec<u64> {
+    /// The `count` most recently added jobs.
+    pub(crate) fn latest_jobs(&self, count: usize) -> Vec<u64> {
         let jobs = &self.inner().jobs;
-        jobs[jobs.len().saturating_sub(many)..].to_vec()
+        jobs[jobs.len().saturating_sub(count)..].to_vec()
     }
 
-    /// An agent sees what becomes of a GPU.
+    /// Records that an agent has allocated or released a GPU.
     pub(crate) fn see(&self, gpu: Gpu, step: GpuStep, at_ms: u64) {
-        let began = self.recorder.moment(at_ms);
-        let ended = self.recorder.moment(at_ms);
-        let sight = Sight { gpu, step, began: began.order, ended: Some(ended.order) };
-        self.inner().sights.push(sight);
+        let start = self.recorder.moment(at_ms);
+        let end = self.recorder.moment(at_ms);
+        let observation = Sight { gpu, step, began: start.order, ended: Some(end.order) };
+        self.inner().sights.push(observation);
     }
 
     pub(crate) fn sights(&self) -> Vec<Sight> {
         self.inner().sights.clone()
     }
 
-    /// A member applied an entry. Every member must have applied the same.
+    /// Records an entry that a coordinator has applied. It is a violation if another coordinator
+    /// applied something else at that index.
     pub(crate) fn applied(&self, member: u64, entry: &Arc<AppliedEntry>) {
         let mut inner = self.inner();
-        let known = inner.log.entry(entry.index.0).or_insert_with(|| Arc::clone(entry));
-        if known.outcomes != entry.outcomes {
-            let known = &known.outcomes;
-            let new = &entry.outcomes;
+        let first_applied = inner.log.entry(entry.index.0).or_insert_with(|| Arc::clone(entry));
+        if first_applied.outcomes != entry.outcomes {
+            let expected = &first_applied.outcomes;
+            let actual = &entry.outcomes;
             let index = entry.index;
-            let wrong = format!("member {member} applied another entry {index}: {new:?} {known:?}");
-            inner.wrong.get_or_insert(wrong);
+            let violation =
+                format!("member {member} applied another entry {index}: {actual:?} {expected:?}");
+            inner.wrong.get_or_insert(violation);
         }
     }
 
-    /// What members did that they must never do.
+    /// The first safety violation, if there was one.
     pub(crate) fn wrong(&self) -> Option<String> {
         self.inner().wrong.clone()
     }
 
-    /// The log in the words of the model.
+    /// The applied entries, as records for the model.
     pub(crate) fn log(&self) -> Vec<Record> {
-        let mut teller = Teller::default();
+        let mut converter = Teller::default();
         for (index, entry) in &self.inner().log {
             for (envelope, command, applied) in &entry.outcomes {
-                teller.tell(*index, envelope, command, applied);
+                converter.tell(*index, envelope, command, applied);
             }
         }
-        teller.into_records()
+        converter.into_records()
     }
 }
