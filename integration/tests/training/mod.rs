@@ -1,12 +1,13 @@
-//! The Hugging Face and Lightning examples on two hosts, one of which is switched off.
+//! Runs the Hugging Face and Lightning examples on two hosts, and powers one host off during
+//! training. The final weights must equal those of an undisturbed run.
 //!
-//! It needs PyTorch and takes minutes, so only `scripts/test --all` runs it.
+//! These tests need PyTorch and take minutes, so only `scripts/test --all` runs them.
 //!
 //! | variable | meaning |
 //! |---|---|
 //! | `YARD_TRAINING` | the Python environment; `target/training` by default |
 //! | `YARD_TRIALS` | disturbed runs of each example, half of them during a save; 10 by default |
-//! | `YARD_SEED` | chooses the moments and the hosts |
+//! | `YARD_SEED` | chooses which host is powered off, and when |
 
 use crate::chance::Chance;
 use crate::multi_host::hosts::Hosts;
@@ -19,18 +20,19 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// Importing PyTorch twice on a busy machine takes longer than other tests wait.
 const PATIENCE: Duration = Duration::from_secs(600);
-/// Both examples save this many times.
+/// Both examples save this many checkpoints.
 const SAVES: u64 = 8;
 /// A host is switched off at most this long after a save has begun: a few steps of training.
 const DELAY_MS_MAX: u64 = 200;
 
+/// A training example in `examples/`.
 struct Example {
     name: &'static str,
     resume_flag: &'static str,
     steps_per_save: u64,
     /// The file or directory that the nth save creates first.
     checkpoint: fn(u64) -> String,
-    /// Files in which a save is interrupted; `{}` stands for the checkpoint.
+    /// The files during whose writing a trial may interrupt a save; `{}` stands for the checkpoint.
     interrupted: &'static [&'static str],
 }
 
@@ -41,7 +43,7 @@ fn the_trainer_ends_with_the_same_weights_whenever_a_host_dies() {
         name: "huggingface",
         resume_flag: "--resume_from_checkpoint",
         steps_per_save: 10,
-        checkpoint: |save| format!("checkpoint-{}", 10 * save),
+        checkpoint: |save_number| format!("checkpoint-{}", 10 * save_number),
         interrupted: &[
             "{}/rng_state_1.pth",
             "{}/trainer_state.json",
@@ -59,7 +61,9 @@ fn lightning_ends_with_the_same_weights_whenever_a_host_dies() {
         name: "lightning",
         resume_flag: "--ckpt_path",
         steps_per_save: 50,
-        checkpoint: |save| format!("epoch={}-step={}.ckpt", save - 1, 50 * save),
+        checkpoint: |save_number| {
+            format!("epoch={}-step={}.ckpt", save_number - 1, 50 * save_number)
+        },
         interrupted: &["last.ckpt", "{}"],
     });
 }
@@ -68,6 +72,7 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect("the variable is a number"))
 }
 
+/// The `bin` directory of the Python environment.
 fn programs() -> PathBuf {
     std::env::var_os("YARD_TRAINING")
         .map_or_else(|| installed("training"), PathBuf::from)
@@ -78,19 +83,19 @@ fn source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-fn wait_until(what: &str, pause_ms: u64, mut is_true: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !is_true() {
-        assert!(Instant::now() < end, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(pause_ms));
+fn wait_until(description: &str, poll_interval_ms: u64, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
+        std::thread::sleep(Duration::from_millis(poll_interval_ms));
     }
 }
 
 fn run_trials(example: &Example) {
-    let now = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
-    let seed = number("YARD_SEED").unwrap_or_else(now);
+    let unix_seconds = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
+    let seed = number("YARD_SEED").unwrap_or_else(unix_seconds);
     eprintln!("{}: YARD_SEED={seed}", example.name);
-    let mut chance = Chance::new(seed, example.name);
+    let mut rng = Chance::new(seed, example.name);
     let mut hosts = Hosts::start_with_short_lease(2);
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(hosts.home.path("stall.so"));
@@ -98,74 +103,88 @@ fn run_trials(example: &Example) {
     let undisturbed = Run::submit(&hosts, example, "undisturbed", &[]);
     let mut downloads = vec![undisturbed.finish(&hosts)];
     for trial in 0..number("YARD_TRIALS").unwrap_or(10) {
-        downloads.push(run_trial(&mut hosts, example, trial, &mut chance));
+        downloads.push(run_trial(&mut hosts, example, trial, &mut rng));
     }
     let mut compare = Command::new(programs().join("python3"));
     compare.env("HF_HUB_OFFLINE", "1").arg("-B").arg(source("tests/training/compare.py"));
     assert!(compare.arg(example.name).args(downloads).status().expect("Python runs").success());
 }
 
-/// Switches a host off during one run. Returns the download of its final checkpoint.
-fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, chance: &mut Chance) -> PathBuf {
+/// Powers a host off during one run: inside a save in even trials, and shortly after the start of a
+/// save in odd ones. Returns the path of the downloaded final checkpoint.
+fn run_trial(hosts: &mut Hosts, example: &Example, trial: u64, rng: &mut Chance) -> PathBuf {
     let name = format!("trial{trial}");
-    let start = Instant::now();
-    let directory = hosts.home.path(&name);
-    let flag = hosts.home.path(&format!("{name}.stalled"));
-    let save = chance.within(2, SAVES - 2);
-    let checkpoint = (example.checkpoint)(save);
-    let file = example.interrupted[trial as usize / 2 % example.interrupted.len()];
-    let file = trial.is_multiple_of(2).then(|| file.replace("{}", &checkpoint));
+    let started_at = Instant::now();
+    let checkpoint_dir = hosts.home.path(&name);
+    let stall_flag_file = hosts.home.path(&format!("{name}.stalled"));
+    let save_number = rng.within(2, SAVES - 2);
+    let checkpoint = (example.checkpoint)(save_number);
+    let stalled_file = example.interrupted[trial as usize / 2 % example.interrupted.len()];
+    let stalled_file = trial.is_multiple_of(2).then(|| stalled_file.replace("{}", &checkpoint));
     let mut settings = Vec::new();
-    // The other runs find their checkpoint in the directory.
+    // Every third run gets its checkpoint through the resume flag. The others find it in the
+    // checkpoint directory themselves.
     if trial.is_multiple_of(3) && trial > 0 {
         settings.push(format!("checkpoint.resume_flag={}", example.resume_flag));
     }
-    if let Some(file) = &file {
+    // `stall.so` blocks the rank that writes this file, and puts its node's name in the flag file.
+    if let Some(stalled_file) = &stalled_file {
         settings.extend([
             format!("env.LD_PRELOAD={}", hosts.home.path("stall.so").display()),
-            format!("env.STALL_IN={}", directory.join(file).display()),
-            format!("env.STALL_AFTER={}", directory.join(&checkpoint).display()),
-            format!("env.STALL_FLAG={}", flag.display()),
+            format!("env.STALL_IN={}", checkpoint_dir.join(stalled_file).display()),
+            format!("env.STALL_AFTER={}", checkpoint_dir.join(&checkpoint).display()),
+            format!("env.STALL_FLAG={}", stall_flag_file.display()),
         ]);
     }
     let run = Run::submit(hosts, example, &name, &settings);
-    let host = if file.is_some() {
-        let node = || fs::read_to_string(&flag).ok()?.strip_prefix('n')?.parse::<u8>().ok();
-        run.wait_for(hosts, "a save is interrupted", || node().is_some());
-        // The other rank finishes its part of the save, and the node scans the directory.
+    let host = if stalled_file.is_some() {
+        let stalled_host =
+            || fs::read_to_string(&stall_flag_file).ok()?.strip_prefix('n')?.parse::<u8>().ok();
+        run.wait_for(hosts, "a save is interrupted", || stalled_host().is_some());
+        // Give the other rank time to finish its part of the save, and the node time to scan the
+        // directory.
         std::thread::sleep(Duration::from_millis(1_500));
-        node().expect("it was there before")
+        stalled_host().expect("the flag file was read before")
     } else {
-        run.wait_for(hosts, "the save begins", || directory.join(&checkpoint).exists());
-        std::thread::sleep(Duration::from_millis(chance.within(0, DELAY_MS_MAX)));
-        chance.within(1, 3) as u8
+        run.wait_for(hosts, "the save begins", || checkpoint_dir.join(&checkpoint).exists());
+        std::thread::sleep(Duration::from_millis(rng.within(0, DELAY_MS_MAX)));
+        // Host 1 or 2.
+        rng.within(1, 3) as u8
     };
     hosts.switch_off(host);
-    wait_until("the host is lost", 200, || !hosts.is_up(host));
+    let poll_interval_ms = 200;
+    wait_until("the host is lost", poll_interval_ms, || !hosts.is_up(host));
     hosts.switch_on(host);
     // A node that is lost repeatedly comes back cordoned.
     let node = format!("n{host}");
-    wait_until("the host accepts jobs", 200, || {
-        let shown = hosts.yard(&["node", "show", &node, "-o", "json"]).ok().json();
-        if shown["cordoned"] == true {
+    wait_until("the host accepts jobs", poll_interval_ms, || {
+        let details = hosts.yard(&["node", "show", &node, "-o", "json"]).ok().json();
+        if details["cordoned"] == true {
             hosts.yard(&["node", "undrain", &node]).ok();
         }
-        shown["state"] == "Up" && shown["cordoned"] == false
+        details["state"] == "Up" && details["cordoned"] == false
     });
     let download = run.finish(hosts);
-    // A run that started from the beginning would have the same weights, too.
+    // Check that both ranks resumed: a run that started from the beginning would have the same
+    // weights too.
     let logs = hosts.yard(&["logs", &run.job, "--rank", "all"]).ok();
-    let resumed = format!("resuming from {}/", directory.display());
-    assert_eq!(logs.out.matches(&resumed).count(), 2, "{logs}");
+    let resume_message = format!("resuming from {}/", checkpoint_dir.display());
+    assert_eq!(logs.out.matches(&resume_message).count(), 2, "{logs}");
     let why = hosts.yard(&["why", &run.job]).ok().out;
-    let step = why.split("(step ").nth(1).and_then(|rest| rest.split(')').next()?.parse().ok());
-    let step: u64 = step.unwrap_or_else(|| panic!("{why}"));
-    assert!(step >= (save - 1) * example.steps_per_save, "{why}");
-    assert!(file.is_none() || why.contains("incomplete"), "{why}");
-    let moment = file.map_or(format!("after {checkpoint} appeared"), |file| format!("in {file}"));
+    let resume_step =
+        why.split("(step ").nth(1).and_then(|rest| rest.split(')').next()?.parse().ok());
+    let resume_step: u64 = resume_step.unwrap_or_else(|| panic!("{why}"));
+    assert!(resume_step >= (save_number - 1) * example.steps_per_save, "{why}");
+    assert!(stalled_file.is_none() || why.contains("incomplete"), "{why}");
+    let power_off_point = stalled_file
+        .map_or(format!("after {checkpoint} appeared"), |stalled_file| {
+            format!("in {stalled_file}")
+        });
     let name = example.name;
-    let seconds = start.elapsed().as_secs();
-    eprintln!("{name} {trial}: n{host} off {moment}; resumed at step {step}; {seconds} s");
+    let seconds = started_at.elapsed().as_secs();
+    eprintln!(
+        "{name} {trial}: n{host} off {power_off_point}; resumed at step {resume_step}; {seconds} s"
+    );
     download
 }
 
@@ -177,46 +196,54 @@ struct Run {
 
 impl Run {
     fn submit(hosts: &Hosts, example: &Example, name: &str, settings: &[String]) -> Run {
-        let directory = hosts.home.path(name).display().to_string();
-        let common = [
-            format!("checkpoint.dir={directory}"),
+        let checkpoint_dir = hosts.home.path(name).display().to_string();
+        let common_settings = [
+            format!("checkpoint.dir={checkpoint_dir}"),
             "python=null".into(),
             format!("env.PATH={}:/usr/bin:/bin", programs().display()),
-            // Lightning moves checkpoints from there. As with NFS, that is a copy and no rename.
+            // Lightning writes checkpoints there, and then moves them. Across file systems, as with
+            // NFS, that move is a copy instead of an atomic rename.
             "env.TMPDIR=/dev/shm".into(),
             "env.HF_HUB_OFFLINE=1".into(),
             "env.HF_HUB_DISABLE_TELEMETRY=1".into(),
             "retry.backoff=0s..0s".into(),
         ];
-        let file = source(&format!("../examples/{}/job.yaml", example.name));
-        let file = file.display().to_string();
-        let sets = common.iter().chain(settings).flat_map(|setting| ["--set", setting]);
-        let words: Vec<&str> = ["submit", &file, "--cpus", "0.5"].into_iter().chain(sets).collect();
-        Run { name: name.into(), job: hosts.yard(&words).ok().out.trim().into() }
+        let job_file = source(&format!("../examples/{}/job.yaml", example.name));
+        let job_file = job_file.display().to_string();
+        let set_flags =
+            common_settings.iter().chain(settings).flat_map(|setting| ["--set", setting]);
+        let args: Vec<&str> =
+            ["submit", &job_file, "--cpus", "0.5"].into_iter().chain(set_flags).collect();
+        Run { name: name.into(), job: hosts.yard(&args).ok().out.trim().into() }
     }
 
-    /// Whether it has succeeded. Panics if it has failed.
+    /// Whether the job has succeeded. Panics if it has failed.
     fn has_succeeded(&self, hosts: &Hosts) -> bool {
-        let shown: Value = hosts.yard(&["show", &self.job, "-o", "json"]).ok().json();
-        assert!(shown["state"] != "Failed", "{}", hosts.yard(&["why", &self.job]).run());
-        shown["state"] == "Succeeded"
+        let details: Value = hosts.yard(&["show", &self.job, "-o", "json"]).ok().json();
+        assert!(details["state"] != "Failed", "{}", hosts.yard(&["why", &self.job]).run());
+        details["state"] == "Succeeded"
     }
 
-    /// Polls a file often, and the job now and then.
-    fn wait_for(&self, hosts: &Hosts, what: &str, is_true: impl Fn() -> bool) {
-        let mut polls = 0_u32;
-        wait_until(what, 5, || {
-            polls += 1;
-            assert!(!polls.is_multiple_of(1_000) || !self.has_succeeded(hosts), "missed: {what}");
-            is_true()
+    /// Polls `condition` every 5 ms. At every 1,000th poll, it also checks that the job has not
+    /// finished, which would mean that the moment was missed.
+    fn wait_for(&self, hosts: &Hosts, description: &str, condition: impl Fn() -> bool) {
+        let mut poll_count = 0_u32;
+        wait_until(description, 5, || {
+            poll_count += 1;
+            assert!(
+                !poll_count.is_multiple_of(1_000) || !self.has_succeeded(hosts),
+                "missed: {description}"
+            );
+            condition()
         });
     }
 
-    /// Waits for its success, and downloads its final checkpoint.
+    /// Waits until the job has succeeded, and downloads its final checkpoint. Returns that path.
     fn finish(&self, hosts: &Hosts) -> PathBuf {
-        wait_until("the job has succeeded", 1_000, || self.has_succeeded(hosts));
-        let to = format!("{}.download", self.name);
-        hosts.yard(&["files", "get", &format!("{}:model", self.job), &to]).ok();
-        hosts.home.work().join(to)
+        let poll_interval_ms = 1_000;
+        wait_until("the job has succeeded", poll_interval_ms, || self.has_succeeded(hosts));
+        let destination = format!("{}.download", self.name);
+        hosts.yard(&["files", "get", &format!("{}:model", self.job), &destination]).ok();
+        hosts.home.work().join(destination)
     }
 }

@@ -1,4 +1,4 @@
-//! One life of the machine.
+//! Boots the virtual machine once, to run one test script in it.
 
 use crate::image::{Image, run};
 use std::fs;
@@ -10,34 +10,36 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// No story takes this long.
+/// No test script takes this long.
 const PATIENCE: Duration = Duration::from_secs(1_800);
-/// Lines of a story that are shown when it went wrong.
+/// How many lines of the script's log, and of the console, a failure shows.
 const TAIL_LINES: usize = 60;
-/// What the machine says last.
+/// The start of the last line that the guest prints. The script's exit code follows.
 const END: &str = "story: exit ";
 
-/// A machine that is switched off.
+/// A virtual machine that has not been booted yet.
 pub(crate) struct Guest {
     image: &'static Image,
     work: TempDir,
 }
 
-/// How a story ended.
+/// The result of a test script.
 #[derive(Debug)]
 pub(crate) struct Ended {
-    /// Its exit code; none: the machine did not come to its end.
+    /// The script's exit code. `None` if the guest timed out or stopped before the script finished.
     pub(crate) code: Option<i32>,
+    /// The script's stdout and stderr.
     lines: Vec<String>,
+    /// The kernel's console.
     console: String,
 }
 
-/// A process that does not outlive the test.
+/// The QEMU process, which is killed when this is dropped.
 struct Machine(Child);
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // One that has ended needs neither.
+        // Both calls are harmless if QEMU has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -45,43 +47,56 @@ impl Drop for Machine {
 
 impl Guest {
     pub(crate) fn new(image: &'static Image) -> Guest {
-        let work = tempfile::tempdir().expect("a folder can be made");
-        fs::create_dir_all(work.path().join("files/story")).expect("one's own folder");
-        Guest { image, work }
+        let work_dir = tempfile::tempdir().expect("a directory can be created");
+        fs::create_dir_all(work_dir.path().join("files/story"))
+            .expect("the work directory is writable");
+        Guest { image, work: work_dir }
     }
 
-    /// Where a file lies until it is given.
-    fn place(&self, to: &Path) -> PathBuf {
-        let at = self.work.path().join("files").join(to.strip_prefix("/").expect("a whole path"));
-        fs::create_dir_all(at.parent().expect("a file lies in a folder"))
-            .expect("one's own folder");
-        at
+    /// The path on the host at which a file for `guest_path` is staged. Creates its parent
+    /// directories.
+    fn place(&self, guest_path: &Path) -> PathBuf {
+        let staged = self
+            .work
+            .path()
+            .join("files")
+            .join(guest_path.strip_prefix("/").expect("the path is absolute"));
+        fs::create_dir_all(staged.parent().expect("a file has a parent"))
+            .expect("the work directory is writable");
+        staged
     }
 
-    /// Gives it a text.
-    pub(crate) fn give_text(&mut self, text: &str, to: &Path) {
-        fs::write(self.place(to), text).expect("one's own file");
+    /// Adds a text file to the guest.
+    pub(crate) fn give_text(&mut self, text: &str, guest_path: &Path) {
+        fs::write(self.place(guest_path), text).expect("the work directory is writable");
     }
 
-    /// Gives it a program, without what debuggers need.
-    pub(crate) fn give_program(&mut self, from: &Path, to: &Path) {
-        let at = self.place(to);
-        run(Command::new("strip").arg("-o").arg(&at).arg(from));
-        fs::set_permissions(&at, fs::Permissions::from_mode(0o755)).expect("one's own file");
+    /// Adds a program to the guest, without its debug symbols.
+    pub(crate) fn give_program(&mut self, host_path: &Path, guest_path: &Path) {
+        let staged = self.place(guest_path);
+        run(Command::new("strip").arg("-o").arg(&staged).arg(host_path));
+        fs::set_permissions(&staged, fs::Permissions::from_mode(0o755))
+            .expect("the work directory is writable");
     }
 
-    /// Switches it on, has it tell a story, and waits until it has switched itself off.
-    pub(crate) fn run(self, story: &str) -> Ended {
-        let files = self.work.path().join("files");
-        fs::write(files.join("story/story.sh"), story).expect("one's own file");
-        let disk = self.work.path().join("disk");
-        let console = self.work.path().join("console");
-        run(Command::new("tar").arg("-cf").arg(&disk).arg("-C").arg(&files).arg("."));
-        let mut machine = Machine(self.start(&disk, &console));
-        let output = machine.0.stdout.take().expect("it was piped");
+    /// Boots the guest, and runs the Bash script in it until it exits or times out.
+    pub(crate) fn run(self, script: &str) -> Ended {
+        let staging_dir = self.work.path().join("files");
+        fs::write(staging_dir.join("story/story.sh"), script)
+            .expect("the work directory is writable");
+        let files_archive = self.work.path().join("disk");
+        let console_file = self.work.path().join("console");
+        run(Command::new("tar")
+            .arg("-cf")
+            .arg(&files_archive)
+            .arg("-C")
+            .arg(&staging_dir)
+            .arg("."));
+        let mut qemu = Machine(self.start(&files_archive, &console_file));
+        let serial_output = qemu.0.stdout.take().expect("stdout is piped");
         let (sender, receiver) = mpsc::channel();
         let reader = std::thread::spawn(move || {
-            let lines = BufReader::new(output).lines().map_while(Result::ok);
+            let lines = BufReader::new(serial_output).lines().map_while(Result::ok);
             for line in lines.map(|line| line.trim_end_matches('\r').to_string()) {
                 println!("    | {line}");
                 if sender.send(line).is_err() {
@@ -89,51 +104,53 @@ impl Guest {
                 }
             }
         });
-        let end = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + PATIENCE;
         let mut lines = Vec::new();
-        // The last line comes before the machine is off, and it need not be waited for.
+        // The exit line comes before the guest powers off, and there is no need to wait for that.
         while !lines.last().is_some_and(|line: &String| line.starts_with(END)) {
-            let left = end.saturating_duration_since(Instant::now());
-            match receiver.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match receiver.recv_timeout(remaining) {
                 Ok(line) => lines.push(line),
                 Err(_) => break,
             }
         }
-        drop(machine);
+        drop(qemu);
         let _ = reader.join();
-        let code = lines.last().and_then(|line| line.strip_prefix(END)?.parse().ok());
-        let console = fs::read(&console).unwrap_or_default();
-        Ended { code, lines, console: String::from_utf8_lossy(&console).into_owned() }
+        let exit_code = lines.last().and_then(|line| line.strip_prefix(END)?.parse().ok());
+        let console = fs::read(&console_file).unwrap_or_default();
+        Ended { code: exit_code, lines, console: String::from_utf8_lossy(&console).into_owned() }
     }
 
-    fn start(&self, disk: &Path, console: &Path) -> Child {
+    /// Starts QEMU. The guest reads `files_archive` as its second disk. Its first serial port is
+    /// the console, and its second is QEMU's stdout.
+    fn start(&self, files_archive: &Path, console_file: &Path) -> Child {
         let image = self.image;
-        // Emulated unless asked otherwise: it is there everywhere.
+        // Emulate the CPU by default, because that works on every host.
         let accel = std::env::var("YARD_VM_ACCEL").unwrap_or_else(|_| "tcg,thread=multi".into());
-        let words = "console=ttyS0 quiet panic=-1 mitigations=off net.ifnames=0 \
+        let kernel_args = "console=ttyS0 quiet panic=-1 mitigations=off net.ifnames=0 \
                      systemd.show_status=false";
-        // Its clock is that of this machine, and what it does takes ten times as long: it goes
-        // before other work, or deadlines pass in it that no real machine would miss.
+        // The guest's clock runs in real time, but emulation is ten times slower. Raise QEMU's
+        // priority, or the guest would miss deadlines that no real machine misses.
         Command::new("nice")
             .args(["-n", "-5", "qemu-system-x86_64"])
             .args(["-M", "q35", "-accel", &accel, "-cpu", "max", "-smp", "2", "-m", "1536"])
             .args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"])
             .arg("-serial")
-            .arg(format!("file:{}", console.display()))
+            .arg(format!("file:{}", console_file.display()))
             .args(["-serial", "stdio"])
             .arg("-kernel")
             .arg(&image.kernel)
             .arg("-initrd")
             .arg(&image.initrd)
-            .args(["-append", words])
+            .args(["-append", kernel_args])
             .arg("-drive")
-            // What it writes is gone when it is off.
+            // With `snapshot=on`, the guest's writes are discarded, so the image stays unchanged.
             .arg(format!(
                 "file={},format=raw,if=virtio,snapshot=on,cache=unsafe",
                 image.disk.display()
             ))
             .arg("-drive")
-            .arg(format!("file={},format=raw,if=virtio,readonly=on", disk.display()))
+            .arg(format!("file={},format=raw,if=virtio,readonly=on", files_archive.display()))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
@@ -142,11 +159,16 @@ impl Guest {
 }
 
 impl Ended {
-    /// The last that was heard.
+    /// The last lines of the script's log and of the console.
     pub(crate) fn tail(&self) -> String {
-        let last = |lines: &[&str]| lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n");
-        let said: Vec<&str> = self.lines.iter().map(String::as_str).collect();
-        let console: Vec<&str> = self.console.lines().collect();
-        format!("--- story\n{}\n--- console\n{}", last(&said), last(&console))
+        let last_lines =
+            |lines: &[&str]| lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n");
+        let script_lines: Vec<&str> = self.lines.iter().map(String::as_str).collect();
+        let console_lines: Vec<&str> = self.console.lines().collect();
+        format!(
+            "--- story\n{}\n--- console\n{}",
+            last_lines(&script_lines),
+            last_lines(&console_lines)
+        )
     }
 }

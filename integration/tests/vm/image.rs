@@ -1,4 +1,4 @@
-//! The root file system of the machine: Debian, made of its packages, kept for the next run.
+//! Builds the virtual machine's image from Debian packages, and caches it for later runs.
 
 use std::collections::hash_map::DefaultHasher;
 use std::fs;
@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// The release; libraries must be no older than those that the program was linked with.
+/// The Debian release. Its libraries must be no older than those that `yard` was linked with.
 const SUITE: &str = "bookworm";
 const PACKAGES: &str = "linux-image-cloud-amd64,systemd,systemd-sysv,dbus,kmod,iproute2,procps,\
                         passwd,nftables,python3,strace,nfs-kernel-server,rpcbind,cifs-utils,\
                         samba,nfs-ganesha,nfs-ganesha-vfs";
-/// Drivers that it takes to find the disk.
+/// The kernel modules that are needed to access the root disk.
 const DRIVERS: [&str; 2] = ["virtio_pci", "virtio_blk"];
-/// Services that take time to start, and that no story needs.
+/// Units that are slow to start, and that no test needs at boot.
 const MASKED: [&str; 26] = [
     "apt-daily.timer",
     "apt-daily-upgrade.timer",
@@ -44,7 +44,7 @@ const MASKED: [&str; 26] = [
     "systemd-udevd.service",
     "winbind.service",
 ];
-/// What starts the machine.
+/// The `/init` of the initrd, which mounts the root disk and starts systemd.
 const INIT: &str = "\
 #!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
@@ -56,7 +56,8 @@ until [ -b /dev/vda ]; do /bin/busybox usleep 50000; done
 /bin/busybox mount --move /dev /new/dev
 exec /bin/busybox switch_root /new /sbin/init
 ";
-/// What tells the story, once the machine is up, and then switches it off.
+/// The systemd unit that unpacks the test's files, runs its script (the "story"), and then powers
+/// the machine off.
 const STORY: &str = "\
 [Unit]
 Description=The story
@@ -71,7 +72,7 @@ ExecStart=/bin/bash -c 'exec >/dev/ttyS1 2>&1; tar -xf /dev/vdb -C / && bash /st
 echo \"story: exit $?\"; sync; systemctl poweroff --force --force'
 ";
 
-/// A file system with the kernel that goes with it.
+/// The paths of a root disk, and of its kernel and initrd.
 #[derive(Debug)]
 pub(crate) struct Image {
     pub(crate) kernel: PathBuf,
@@ -80,131 +81,140 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// The image, which is made if this is the first time.
+    /// Returns the image, and builds it first if it is not cached.
     pub(crate) fn made() -> &'static Image {
-        static MADE: OnceLock<Image> = OnceLock::new();
-        MADE.get_or_init(|| {
-            let folder =
+        static IMAGE: OnceLock<Image> = OnceLock::new();
+        IMAGE.get_or_init(|| {
+            let image_dir =
                 Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("vm-{:016x}", recipe()));
-            if !folder.exists() {
-                make(&folder);
+            if !image_dir.exists() {
+                make(&image_dir);
             }
             Image {
-                kernel: folder.join("kernel"),
-                initrd: folder.join("initrd"),
-                disk: folder.join("disk"),
+                kernel: image_dir.join("kernel"),
+                initrd: image_dir.join("initrd"),
+                disk: image_dir.join("disk"),
             }
         })
     }
 }
 
-/// Another recipe makes another image.
+/// A hash of the image's inputs, so that changing one of them causes a rebuild.
 fn recipe() -> u64 {
     let mut hasher = DefaultHasher::new();
     (SUITE, PACKAGES, DRIVERS, MASKED, INIT, STORY).hash(&mut hasher);
     hasher.finish()
 }
 
-/// Makes the image beside its place, and puts it there when it is whole.
-fn make(folder: &Path) {
-    let parent = folder.parent().expect("it lies in a folder");
-    let work = tempfile::tempdir_in(parent).expect("a folder can be made");
-    let tree = work.path().join("tree");
-    println!("making the image of the machine, once: {}", folder.display());
+/// Builds the image in a temporary directory, and renames it to `image_dir` once it is complete.
+fn make(image_dir: &Path) {
+    let parent = image_dir.parent().expect("the directory has a parent");
+    let work_dir = tempfile::tempdir_in(parent).expect("a directory can be created");
+    let rootfs = work_dir.path().join("tree");
+    println!("making the image of the machine, once: {}", image_dir.display());
     run(Command::new("mmdebstrap")
         .args(["--quiet", "--variant=minbase", "--include", PACKAGES])
-        // The kernel's own start-up files are not used.
+        // Keep Debian's own initramfs small: it is not used.
         .arg("--essential-hook=mkdir -p $1/etc/initramfs-tools/conf.d")
         .arg("--essential-hook=echo MODULES=list >$1/etc/initramfs-tools/conf.d/story")
         .arg("--customize-hook=rm -rf $1/var/cache/apt $1/var/lib/apt/lists $1/usr/share/doc")
         .arg(SUITE)
-        .arg(&tree));
-    let made = work.path().join("made");
-    let version = kernel_version(&tree);
-    fs::create_dir(&made).expect("one's own folder");
-    let kernel = tree.join(format!("boot/vmlinuz-{version}"));
-    fs::copy(kernel, made.join("kernel")).expect("the package has a kernel");
-    initrd(&tree, &version, work.path(), &made.join("initrd"));
-    furnish(&tree);
-    let size = run(Command::new("du").arg("-sm").arg(&tree));
-    let size: u64 = size.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or(1_024);
+        .arg(&rootfs));
+    let staging_dir = work_dir.path().join("made");
+    let version = kernel_version(&rootfs);
+    fs::create_dir(&staging_dir).expect("the work directory is writable");
+    let kernel = rootfs.join(format!("boot/vmlinuz-{version}"));
+    fs::copy(kernel, staging_dir.join("kernel")).expect("the package has a kernel");
+    initrd(&rootfs, &version, work_dir.path(), &staging_dir.join("initrd"));
+    furnish(&rootfs);
+    let du_line = run(Command::new("du").arg("-sm").arg(&rootfs));
+    let used_mib: u64 =
+        du_line.split_whitespace().next().and_then(|field| field.parse().ok()).unwrap_or(1_024);
+    // Add 30% for the file system's overhead, and 1 GiB of free space.
+    let disk_mib = used_mib * 13 / 10 + 1_024;
     run(Command::new("mke2fs")
         .args(["-q", "-t", "ext4", "-O", "^has_journal", "-d"])
-        .arg(&tree)
-        .arg(made.join("disk"))
-        .arg(format!("{}M", size * 13 / 10 + 1_024)));
-    fs::rename(&made, folder).expect("both lie in one folder");
+        .arg(&rootfs)
+        .arg(staging_dir.join("disk"))
+        .arg(format!("{disk_mib}M")));
+    fs::rename(&staging_dir, image_dir).expect("both are in one directory");
 }
 
-fn kernel_version(tree: &Path) -> String {
-    let found = fs::read_dir(tree.join("lib/modules")).expect("the kernel has modules").flatten();
-    let version = found.map(|entry| entry.file_name()).next().expect("there is one kernel");
+fn kernel_version(rootfs: &Path) -> String {
+    let entries =
+        fs::read_dir(rootfs.join("lib/modules")).expect("the kernel has modules").flatten();
+    let version = entries.map(|entry| entry.file_name()).next().expect("there is one kernel");
     version.to_string_lossy().into_owned()
 }
 
-/// The small file system from which the kernel finds the disk.
-fn initrd(tree: &Path, version: &str, work: &Path, to: &Path) {
-    let at = work.join("initrd");
-    for folder in ["bin", "dev", "new", "drivers"] {
-        fs::create_dir_all(at.join(folder)).expect("one's own folder");
+/// Builds a minimal initrd, with BusyBox and the drivers for the root disk.
+fn initrd(rootfs: &Path, version: &str, work_dir: &Path, destination: &Path) {
+    let initrd_dir = work_dir.join("initrd");
+    for subdirectory in ["bin", "dev", "new", "drivers"] {
+        fs::create_dir_all(initrd_dir.join(subdirectory)).expect("the work directory is writable");
     }
-    fs::copy("/bin/busybox", at.join("bin/busybox")).expect("busybox is installed");
-    fs::write(at.join("init"), INIT).expect("one's own file");
+    fs::copy("/bin/busybox", initrd_dir.join("bin/busybox")).expect("busybox is installed");
+    fs::write(initrd_dir.join("init"), INIT).expect("the work directory is writable");
     let mode = fs::Permissions::from_mode(0o755);
-    fs::set_permissions(at.join("init"), mode).expect("one's own file");
-    let mut order = Vec::new();
+    fs::set_permissions(initrd_dir.join("init"), mode).expect("the work directory is writable");
+    let mut load_order = Vec::new();
     for driver in DRIVERS {
-        let needs = run(Command::new("modprobe").arg("-d").arg(tree).args([
+        let dependencies = run(Command::new("modprobe").arg("-d").arg(rootfs).args([
             "-S",
             version,
             "--show-depends",
             driver,
         ]));
-        let files = needs.lines().filter_map(|line| line.strip_prefix("insmod "));
+        let files = dependencies.lines().filter_map(|line| line.strip_prefix("insmod "));
         for file in files.map(|file| PathBuf::from(file.trim())) {
             let name = file.file_name().expect("a file has a name").to_string_lossy().into_owned();
-            if !order.contains(&name) {
-                fs::copy(&file, at.join("drivers").join(&name)).expect("the module is there");
-                order.push(name);
+            if !load_order.contains(&name) {
+                fs::copy(&file, initrd_dir.join("drivers").join(&name))
+                    .expect("the module is there");
+                load_order.push(name);
             }
         }
     }
-    fs::write(at.join("drivers/order"), order.join("\n")).expect("one's own file");
-    let pack = "find . | cpio -o -H newc --quiet | gzip -1 >\"$0\"";
-    run(Command::new("sh").args(["-c", pack]).arg(to).current_dir(&at));
+    fs::write(initrd_dir.join("drivers/order"), load_order.join("\n"))
+        .expect("the work directory is writable");
+    let pack_script = "find . | cpio -o -H newc --quiet | gzip -1 >\"$0\"";
+    run(Command::new("sh").args(["-c", pack_script]).arg(destination).current_dir(&initrd_dir));
 }
 
-/// Puts in what makes a machine of it that tells a story.
-fn furnish(tree: &Path) {
-    let units = tree.join("etc/systemd/system");
-    let wanted = units.join("multi-user.target.wants");
-    fs::create_dir_all(&wanted).expect("one's own tree");
-    let write = |path: &str, text: &str| fs::write(tree.join(path), text).expect("one's own tree");
+/// Configures the root file system to run the test script at boot.
+fn furnish(rootfs: &Path) {
+    let unit_dir = rootfs.join("etc/systemd/system");
+    let wants_dir = unit_dir.join("multi-user.target.wants");
+    fs::create_dir_all(&wants_dir).expect("the rootfs is writable");
+    let write = |path: &str, text: &str| {
+        fs::write(rootfs.join(path), text).expect("the rootfs is writable")
+    };
     write("etc/systemd/system/story.service", STORY);
     write("etc/hostname", "head\n");
     write("etc/hosts", "127.0.0.1 localhost head\n");
     write("etc/fstab", "");
-    // Without one the machine asks who it is.
+    // Without a machine id, systemd would start its interactive first-boot setup.
     write("etc/machine-id", "0123456789abcdef0123456789abcdef\n");
-    let link = wanted.join("story.service");
-    symlink("/etc/systemd/system/story.service", link).expect("one's own tree");
+    let link = wants_dir.join("story.service");
+    symlink("/etc/systemd/system/story.service", link).expect("the rootfs is writable");
     for unit in MASKED {
-        let at = units.join(unit);
-        let _ = fs::remove_file(&at);
-        symlink("/dev/null", at).expect("one's own tree");
+        let unit_path = unit_dir.join(unit);
+        let _ = fs::remove_file(&unit_path);
+        symlink("/dev/null", unit_path).expect("the rootfs is writable");
     }
-    for gone in ["boot", "dev"] {
-        let _ = fs::remove_dir_all(tree.join(gone));
-        fs::create_dir(tree.join(gone)).expect("one's own tree");
+    for emptied_dir in ["boot", "dev"] {
+        let _ = fs::remove_dir_all(rootfs.join(emptied_dir));
+        fs::create_dir(rootfs.join(emptied_dir)).expect("the rootfs is writable");
     }
 }
 
-/// Runs a program that must succeed, and returns what it printed.
+/// Runs a program that must succeed, and returns its stdout.
 pub(crate) fn run(command: &mut Command) -> String {
-    let shown = format!("{command:?}");
-    let ran = command.stdin(Stdio::null()).output();
-    let ran = ran.unwrap_or_else(|error| panic!("{shown}: {error}; run scripts/test-vm"));
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success(), "{shown}: {said}");
-    String::from_utf8_lossy(&ran.stdout).into_owned()
+    let command_line = format!("{command:?}");
+    let output = command.stdin(Stdio::null()).output();
+    let output =
+        output.unwrap_or_else(|error| panic!("{command_line}: {error}; run scripts/test-vm"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command_line}: {stderr}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }

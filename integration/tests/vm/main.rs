@@ -1,15 +1,16 @@
-//! Real machines: Debian with systemd in a virtual machine, where the program is installed as the
-//! documentation says, and then disturbed as machines are.
+//! Tests in a virtual machine with Debian and systemd. They install `yard` as the documentation
+//! describes, and then inject faults.
 //!
-//! The machine is emulated, so that nothing is asked of the one that runs the tests but root. It
-//! takes minutes, and is therefore run by `scripts/test-vm` alone.
+//! The machine is emulated, so the host needs root but no hardware virtualization. The tests take
+//! minutes, so only `scripts/test-vm` runs them. Each test assembles one Bash script, which the
+//! paths and messages in the guest call the "story".
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `image` | the root file system of the machine, made once of Debian packages |
-//! | `guest` | one life of the machine: what it is given, what it says, how it ends |
-//! | `page` | the commands of the documentation |
-//! | `scenes/` | what is done in the machine |
+//! | `image` | builds the machine's image from Debian packages, once |
+//! | `guest` | boots the machine, and runs a script in it |
+//! | `page` | extracts the commands from the installation guide |
+//! | `scenes/` | the parts of the scripts |
 
 mod guest;
 mod image;
@@ -22,115 +23,115 @@ use std::process::{Command, Stdio};
 
 /// The program, which cargo rebuilds before these tests.
 const YARD: &str = env!("CARGO_BIN_EXE_yard-under-test");
-/// What is done in the machine has these in common.
+/// The shell functions that all scripts share.
 const COMMON: &str = include_str!("scenes/lib.sh");
-/// The section of the page with which there is a cluster.
+/// The section of `docs/install.md` that creates the cluster.
 const COORDINATOR: &str = "Install the coordinator";
-/// The section of the page with which machines come into play that must be heard in time.
+/// The section that adds nodes.
 const NODES: &str = "Add nodes";
-/// The section with which there is a second user.
+/// The section that adds a second user.
 const USERS: &str = "Add a user and run a job";
-/// The section that undoes what stands before it.
+/// The section that undoes all earlier ones.
 const UNDO: &str = "Uninstall";
 
-/// The root of the repository.
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate lies in the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate is in the repository")
 }
 
 /// Builds the agent's tests. Returns their executable, and the helper program that they run.
 fn agent_tests() -> (PathBuf, PathBuf) {
-    let words = ["test", "--workspace", "--lib", "--bins", "--tests", "--no-run"];
-    let ran = Command::new(env!("CARGO"))
-        .args(words)
+    let args = ["test", "--workspace", "--lib", "--bins", "--tests", "--no-run"];
+    let output = Command::new(env!("CARGO"))
+        .args(args)
         .args(["--message-format", "json"])
         .current_dir(root())
         .stderr(Stdio::inherit())
         .output()
         .expect("cargo can be run");
-    let said = String::from_utf8_lossy(&ran.stdout);
-    let executable = |name: &str, is_test: bool| {
-        let found = said.lines().find_map(|line| {
+    let cargo_messages = String::from_utf8_lossy(&output.stdout);
+    let find_executable = |name: &str, is_test: bool| {
+        let path = cargo_messages.lines().find_map(|line| {
             let message: serde_json::Value = serde_json::from_str(line).ok()?;
-            let named = message["target"]["name"] == name && message["profile"]["test"] == is_test;
-            message["executable"].as_str().filter(|_| named).map(PathBuf::from)
+            let is_match =
+                message["target"]["name"] == name && message["profile"]["test"] == is_test;
+            message["executable"].as_str().filter(|_| is_match).map(PathBuf::from)
         });
-        found.unwrap_or_else(|| panic!("cargo has not built {name}"))
+        path.unwrap_or_else(|| panic!("cargo has not built {name}"))
     };
-    (executable("agent", true), executable("yard-agent-host", false))
+    (find_executable("agent", true), find_executable("yard-agent-host", false))
 }
 
 #[test]
 fn a_machine_is_installed_disturbed_and_cleaned_as_documented() {
-    let page = page::read(&root().join("docs/install.md"));
-    assert!(page.len() >= 6, "only {} blocks of commands were found", page.len());
-    let at = |name: &str| {
-        let found = page.iter().position(|block| block.section == name);
-        found.unwrap_or_else(|| panic!("there is no section {name:?}"))
+    let blocks = page::read(&root().join("docs/install.md"));
+    assert!(blocks.len() >= 6, "only {} blocks of commands were found", blocks.len());
+    let section_start = |name: &str| {
+        let index = blocks.iter().position(|block| block.section == name);
+        index.unwrap_or_else(|| panic!("there is no section {name:?}"))
     };
-    let nodes = at(NODES);
-    let undo = at(UNDO);
-    let story = [
+    let nodes_start = section_start(NODES);
+    let uninstall_start = section_start(UNDO);
+    let script_parts = [
         COMMON.to_string(),
         include_str!("scenes/machine.sh").to_string(),
-        page::script(&page[..nodes]),
+        page::script(&blocks[..nodes_start]),
         include_str!("scenes/coordinator.sh").to_string(),
-        page::script(&page[nodes..undo]),
+        page::script(&blocks[nodes_start..uninstall_start]),
         include_str!("scenes/supervision.sh").to_string(),
-        page::script(&page[undo..]),
+        page::script(&blocks[uninstall_start..]),
         include_str!("scenes/after.sh").to_string(),
     ];
     let mut guest = Guest::new(Image::made());
     guest.give_program(Path::new(YARD), Path::new("/story/yard"));
-    let ended = guest.run(&story.join("\n"));
-    assert_eq!(ended.code, Some(0), "{}", ended.tail());
+    let result = guest.run(&script_parts.join("\n"));
+    assert_eq!(result.code, Some(0), "{}", result.tail());
 }
 
 #[test]
 fn limits_of_version_2_hold() {
-    let (tests, host) = agent_tests();
+    let (test_program, helper_program) = agent_tests();
     let mut guest = Guest::new(Image::made());
-    guest.give_program(&tests, Path::new("/story/machine"));
+    guest.give_program(&test_program, Path::new("/story/machine"));
     // These paths are compiled into the tests.
-    guest.give_program(&host, &host);
+    guest.give_program(&helper_program, &helper_program);
     guest.give_text("", &Path::new(env!("CARGO_TARGET_TMPDIR")).join(".keep"));
-    let story = [COMMON, include_str!("scenes/limits.sh")].join("\n");
-    let ended = guest.run(&story);
-    assert_eq!(ended.code, Some(0), "{}", ended.tail());
+    let script = [COMMON, include_str!("scenes/limits.sh")].join("\n");
+    let result = guest.run(&script);
+    assert_eq!(result.code, Some(0), "{}", result.tail());
 }
 
-/// The commands of a section of the page.
+/// The script for one section of `docs/install.md`.
 fn section(name: &str) -> String {
-    let page = page::read(&root().join("docs/install.md"));
-    let found: Vec<_> = page.into_iter().filter(|block| block.section == name).collect();
-    assert!(!found.is_empty(), "there is no section {name:?}");
-    page::script(&found)
+    let blocks = page::read(&root().join("docs/install.md"));
+    let section_blocks: Vec<_> = blocks.into_iter().filter(|block| block.section == name).collect();
+    assert!(!section_blocks.is_empty(), "there is no section {name:?}");
+    page::script(&section_blocks)
 }
 
-/// How there comes to be a cluster of one machine.
+/// The script that sets up a cluster whose coordinator and node are on this one machine.
 fn cluster() -> String {
-    let story = [
+    let script_parts = [
         COMMON.to_string(),
         include_str!("scenes/machine.sh").to_string(),
         section(COORDINATOR),
         include_str!("scenes/coordinator.sh").to_string(),
         section(NODES),
     ];
-    story.join("\n")
+    script_parts.join("\n")
 }
 
 #[test]
 fn output_arrives_on_a_share_whatever_becomes_of_its_server() {
-    let story = [&*cluster(), include_str!("scenes/share.sh")];
+    let script_parts = [&*cluster(), include_str!("scenes/share.sh")];
     let mut guest = Guest::new(Image::made());
     guest.give_program(Path::new(YARD), Path::new("/story/yard"));
-    let ended = guest.run(&story.join("\n"));
-    assert_eq!(ended.code, Some(0), "{}", ended.tail());
+    let result = guest.run(&script_parts.join("\n"));
+    assert_eq!(result.code, Some(0), "{}", result.tail());
 }
 
 #[test]
 fn volumes_of_nfs_and_smb_are_as_they_should_be_whatever_becomes_of_their_servers() {
-    let story = [
+    let script_parts = [
         &*cluster(),
         &*section(USERS),
         include_str!("scenes/second.sh"),
@@ -141,18 +142,18 @@ fn volumes_of_nfs_and_smb_are_as_they_should_be_whatever_becomes_of_their_server
     let mut guest = Guest::new(Image::made());
     guest.give_program(Path::new(YARD), Path::new("/story/yard"));
     guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
-    let ended = guest.run(&story.join("\n"));
-    assert_eq!(ended.code, Some(0), "{}", ended.tail());
+    let result = guest.run(&script_parts.join("\n"));
+    assert_eq!(result.code, Some(0), "{}", result.tail());
 }
 
 #[test]
 fn a_file_server_is_mounted_and_its_locks_outlive_it() {
-    let story =
+    let script_parts =
         [&*cluster(), include_str!("scenes/second.sh"), include_str!("scenes/file_server.sh")];
     let mut guest = Guest::new(Image::made());
     guest.give_program(Path::new(YARD), Path::new("/story/yard"));
     guest.give_text(include_str!("../shared/volume_work.sh"), Path::new("/story/volume_work.sh"));
     guest.give_text(include_str!("scenes/locks.py"), Path::new("/story/locks.py"));
-    let ended = guest.run(&story.join("\n"));
-    assert_eq!(ended.code, Some(0), "{}", ended.tail());
+    let result = guest.run(&script_parts.join("\n"));
+    assert_eq!(result.code, Some(0), "{}", result.tail());
 }

@@ -1,28 +1,31 @@
-//! The commands of a page, as a script for one machine that is all of the machines of the page.
+//! Turns the commands of a documentation page into a script for one machine, which plays all of the
+//! page's machines.
 
 use std::fmt::Write;
 use std::path::Path;
 
-/// How a block of commands begins.
+/// The line that opens a block of shell commands.
 const FENCE: &str = "```sh";
-/// The machines of the page, and the one that stands for all of them.
+/// The page's list of nodes.
 const NODES: &str = "n1 n2 n3 n4 n5";
+/// The node that the page's examples use.
 const NODE: &str = "n1";
+/// The name of the virtual machine, which replaces both.
 const HEAD: &str = "head";
 
-/// Commands that stand together.
+/// A fenced block of shell commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Block {
-    /// The heading above.
+    /// The heading of the block's section.
     pub(crate) section: String,
-    /// Where it begins.
+    /// The number of the first line inside the fence.
     line: usize,
-    /// Who runs it.
+    /// The user who runs the commands, from the block's `# as USER` comment.
     user: String,
     commands: String,
 }
 
-/// The blocks of a page.
+/// Reads the blocks of a page.
 pub(crate) fn read(path: &Path) -> Vec<Block> {
     let text = std::fs::read_to_string(path);
     blocks(&text.unwrap_or_else(|error| panic!("{}: {error}", path.display())))
@@ -30,19 +33,26 @@ pub(crate) fn read(path: &Path) -> Vec<Block> {
 
 fn blocks(text: &str) -> Vec<Block> {
     let mut section = String::new();
-    let mut open: Option<Block> = None;
-    let mut found = Vec::new();
-    for (at, line) in text.lines().enumerate() {
-        match (&mut open, line) {
+    let mut open_block: Option<Block> = None;
+    let mut parsed_blocks = Vec::new();
+    for (line_index, line) in text.lines().enumerate() {
+        match (&mut open_block, line) {
             (None, FENCE) => {
                 let section = section.clone();
-                let line = at + 2;
-                open = Some(Block { section, line, user: String::new(), commands: String::new() });
+                // Lines are numbered from 1, and the commands start after the fence.
+                let line_number = line_index + 2;
+                open_block = Some(Block {
+                    section,
+                    line: line_number,
+                    user: String::new(),
+                    commands: String::new(),
+                });
             }
-            (Some(_), "```") => found.extend(open.take()),
+            (Some(_), "```") => parsed_blocks.extend(open_block.take()),
             (Some(block), line) => match line.strip_prefix("# as ") {
-                Some(who) if block.user.is_empty() => {
-                    let name: String = who.chars().take_while(char::is_ascii_lowercase).collect();
+                Some(description) if block.user.is_empty() => {
+                    let name: String =
+                        description.chars().take_while(char::is_ascii_lowercase).collect();
                     block.user = name;
                 }
                 _ => {
@@ -57,50 +67,51 @@ fn blocks(text: &str) -> Vec<Block> {
             }
         }
     }
-    found
+    parsed_blocks
 }
 
-/// What runs the blocks, one after the other.
+/// Builds a script that runs the blocks in order, through the function `told` of `scenes/lib.sh`.
 pub(crate) fn script(blocks: &[Block]) -> String {
     let mut text = String::new();
     for block in blocks {
         assert!(!block.user.is_empty(), "line {}: a block begins with `# as USER`", block.line);
         let commands = block.commands.replace(NODES, HEAD);
         let commands = words(&commands, NODE, HEAD);
-        let line = block.line;
+        let line_number = block.line;
         let user = &block.user;
-        // A string takes everything, so writing cannot fail.
-        let _ = writeln!(text, "told {line} {user} <<'COMMANDS'\n{commands}COMMANDS");
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "told {line_number} {user} <<'COMMANDS'\n{commands}COMMANDS");
     }
     text
 }
 
-/// Puts a word in the place of another.
+/// Replaces `from` with `to` wherever it is a whole word.
 fn words(text: &str, from: &str, to: &str) -> String {
-    let is_word = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric() || c == '_');
-    let mut out = String::new();
+    let is_word_char = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric() || c == '_');
+    let mut replaced = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find(from) {
-        let before = &rest[..at];
-        let after = &rest[at + from.len()..];
-        let inside = is_word(before.chars().next_back()) || is_word(after.chars().next());
-        out.push_str(before);
-        out.push_str(if inside { from } else { to });
-        rest = after;
+    while let Some(start) = rest.find(from) {
+        let prefix = &rest[..start];
+        let suffix = &rest[start + from.len()..];
+        let is_inside_word =
+            is_word_char(prefix.chars().next_back()) || is_word_char(suffix.chars().next());
+        replaced.push_str(prefix);
+        replaced.push_str(if is_inside_word { from } else { to });
+        rest = suffix;
     }
-    out.push_str(rest);
-    out
+    replaced.push_str(rest);
+    replaced
 }
 
 #[test]
 fn blocks_are_found_with_who_runs_them() {
     let text = "# A\n## B\n```sh\n# as root on head\nyard node drain n1\nn1x xn1 @n1:\n```\n\
                 ```\nyard not run\n```\n## C\n```sh\n# as ben\nfor n in n1 n2 n3 n4 n5; do\n```\n";
-    let found = blocks(text);
-    let heads: Vec<(&str, &str, usize)> =
-        found.iter().map(|block| (&*block.section, &*block.user, block.line)).collect();
-    assert_eq!(heads, [("B", "root", 4), ("C", "ben", 13)]);
-    let script = script(&found);
+    let parsed_blocks = blocks(text);
+    let headers: Vec<(&str, &str, usize)> =
+        parsed_blocks.iter().map(|block| (&*block.section, &*block.user, block.line)).collect();
+    assert_eq!(headers, [("B", "root", 4), ("C", "ben", 13)]);
+    let script = script(&parsed_blocks);
     let expected = "told 4 root <<'COMMANDS'\nyard node drain head\nn1x xn1 @head:\nCOMMANDS\n\
                     told 13 ben <<'COMMANDS'\nfor n in head; do\nCOMMANDS\n";
     assert_eq!(script, expected);
