@@ -1,5 +1,5 @@
-//! Rules that keep lists and things in step: error codes and their pages, modules and the
-//! documentation above them.
+//! Rules that keep lists complete: each error code has a page and a use, and a module's
+//! documentation lists its submodules.
 
 use crate::lexer::layers;
 use crate::repo::{self, File, Finding};
@@ -8,7 +8,7 @@ use yard_common::ErrorCode;
 
 const CODES: &str = "common/src/code.rs";
 const ERROR_PAGES: &str = "docs/errors/";
-/// Modules whose documentation says what each module right below them is for.
+/// The modules whose documentation must name each of their direct submodules.
 const MAPS: [&str; 10] = [
     "common/src/lib.rs",
     "core/src/lib.rs",
@@ -22,7 +22,7 @@ const MAPS: [&str; 10] = [
     "sim/src/invariants/mod.rs",
 ];
 
-/// What is wrong with the page of one error code.
+/// Checks that an error code has a page, with the right title and sections.
 fn page_problems(code: ErrorCode, pages: &[File]) -> Vec<Finding> {
     let path = format!("{ERROR_PAGES}{code}.md");
     let Some(page) = pages.iter().find(|page| page.path == path) else {
@@ -35,8 +35,8 @@ fn page_problems(code: ErrorCode, pages: &[File]) -> Vec<Finding> {
     }
     let headings: Vec<&str> = page.text.lines().filter(|line| line.starts_with("## ")).collect();
     if headings != ["## Cause", "## Remedy"] {
-        let what = format!("the sections must be Cause and Remedy, not {headings:?}");
-        findings.push(Finding::new(&path, 1, what));
+        let message = format!("the sections must be Cause and Remedy, not {headings:?}");
+        findings.push(Finding::new(&path, 1, message));
     }
     for section in page.text.split("\n## ").skip(1) {
         let (heading, body) = section.split_once('\n').unwrap_or((section, ""));
@@ -47,20 +47,21 @@ fn page_problems(code: ErrorCode, pages: &[File]) -> Vec<Finding> {
     findings
 }
 
-/// Codes that nothing ever gives.
+/// Finds the error codes that no source file uses.
 fn idle_codes(codes: &[ErrorCode], sources: &[File]) -> Vec<Finding> {
-    let others = sources.iter().filter(|source| source.path != CODES);
-    let code: Vec<String> = others.map(|source| layers(&source.text).code.join("\n")).collect();
-    let given = |code_name: &str| {
-        let longer = |c: char| c.is_alphanumeric() || c == '_';
-        let ends = |rest: &str| !rest.starts_with(longer);
-        code.iter().any(|code| code.split(code_name).skip(1).any(ends))
+    let other_files = sources.iter().filter(|source| source.path != CODES);
+    let texts: Vec<String> =
+        other_files.map(|source| layers(&source.text).code.join("\n")).collect();
+    let is_used = |variant: &str| {
+        let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
+        let ends_word = |rest: &str| !rest.starts_with(is_word_char);
+        texts.iter().any(|text| text.split(variant).skip(1).any(ends_word))
     };
-    let idle = codes.iter().filter(|code| !given(&format!("ErrorCode::{code:?}")));
-    idle.map(|code| Finding::new(CODES, 1, format!("{code} ({code:?}) is never given"))).collect()
+    let unused = codes.iter().filter(|code| !is_used(&format!("ErrorCode::{code:?}")));
+    unused.map(|code| Finding::new(CODES, 1, format!("{code} ({code:?}) is never given"))).collect()
 }
 
-/// Pages of codes that do not exist, and pages that the index does not name.
+/// Finds the pages of codes that do not exist, and the pages that the index does not link to.
 fn stray_pages(codes: &[ErrorCode], pages: &[File]) -> Vec<Finding> {
     let index = pages.iter().find(|page| page.name() == "README.md");
     let mut findings = Vec::new();
@@ -70,36 +71,36 @@ fn stray_pages(codes: &[ErrorCode], pages: &[File]) -> Vec<Finding> {
             findings.push(Finding::new(&page.path, 1, format!("{CODES} has no code {stem}")));
         }
         if index.is_none_or(|index| !index.text.contains(&format!("({stem}.md)"))) {
-            let what = format!("{ERROR_PAGES}README.md has no link to it");
-            findings.push(Finding::new(&page.path, 1, what));
+            let message = format!("{ERROR_PAGES}README.md has no link to it");
+            findings.push(Finding::new(&page.path, 1, message));
         }
     }
     findings
 }
 
-/// Modules right below another one that its documentation does not name.
-fn unmapped_modules(map: &File, sources: &[File]) -> Vec<Finding> {
-    let head = map.text.lines().take_while(|line| line.starts_with("//!"));
-    let documentation = head.collect::<Vec<_>>().join("\n");
-    let folder = map.path.trim_end_matches(map.name());
+/// Finds the direct submodules that the documentation of `parent` does not name.
+fn unmapped_modules(parent: &File, sources: &[File]) -> Vec<Finding> {
+    let doc_lines = parent.text.lines().take_while(|line| line.starts_with("//!"));
+    let documentation = doc_lines.collect::<Vec<_>>().join("\n");
+    let directory = parent.path.trim_end_matches(parent.name());
     let mut modules = BTreeSet::new();
-    for source in sources.iter().filter(|source| source.path != map.path) {
+    for source in sources.iter().filter(|source| source.path != parent.path) {
         // `retry.rs` and `retry/` are one module.
-        let inside = source.path.strip_prefix(folder).and_then(|path| path.split('/').next());
-        modules.extend(inside.map(|name| name.trim_end_matches(".rs")));
+        let top_entry = source.path.strip_prefix(directory).and_then(|path| path.split('/').next());
+        modules.extend(top_entry.map(|name| name.trim_end_matches(".rs")));
     }
     let is_named = |name: &str| {
         documentation.contains(&format!("`{name}`")) || documentation.contains(&format!("@{name}`"))
     };
-    let unnamed = modules.iter().filter(|name| !is_named(name));
-    let finding = |name| Finding::new(&map.path, 1, format!("`{name}` is not in the list"));
-    unnamed.map(finding).collect()
+    let unlisted = modules.iter().filter(|name| !is_named(name));
+    let to_finding = |name| Finding::new(&parent.path, 1, format!("`{name}` is not in the list"));
+    unlisted.map(to_finding).collect()
 }
 
 /// The pages of the error catalogue.
 fn error_pages() -> Vec<File> {
-    let in_folder = |file: &&File| file.path.starts_with(ERROR_PAGES);
-    repo::files().iter().filter(in_folder).cloned().collect()
+    let is_error_page = |file: &&File| file.path.starts_with(ERROR_PAGES);
+    repo::files().iter().filter(is_error_page).cloned().collect()
 }
 
 #[test]
@@ -112,8 +113,8 @@ fn every_error_code_has_its_page() {
 
 #[test]
 fn every_error_code_is_given_somewhere() {
-    let product = repo::rust_files().filter(|file| file.path.contains("/src/"));
-    let sources: Vec<File> = product.cloned().collect();
+    let product_files = repo::rust_files().filter(|file| file.path.contains("/src/"));
+    let sources: Vec<File> = product_files.cloned().collect();
     let remedy = "Give the code where it belongs; its number may not be used again:";
     repo::assert_none(remedy, &idle_codes(ErrorCode::ALL, &sources));
 }
@@ -127,16 +128,15 @@ fn every_error_page_has_its_code() {
 #[test]
 fn documentation_names_every_module_below() {
     let sources: Vec<File> = repo::rust_files().cloned().collect();
-    let unmapped = |map: &&str| unmapped_modules(repo::get(map), &sources);
+    let check_module = |path: &&str| unmapped_modules(repo::get(path), &sources);
     let remedy = "Say in the documentation of this module what the one below is for:";
-    repo::assert_none(remedy, &MAPS.iter().flat_map(unmapped).collect::<Vec<Finding>>());
+    repo::assert_none(remedy, &MAPS.iter().flat_map(check_module).collect::<Vec<Finding>>());
 }
 
 #[cfg(test)]
 mod the_rules_can_fail {
     use super::*;
 
-    /// Findings as text.
     fn lines(findings: Vec<Finding>) -> Vec<String> {
         findings.iter().map(ToString::to_string).collect()
     }
@@ -144,47 +144,56 @@ mod the_rules_can_fail {
     #[test]
     fn on_bad_error_pages() {
         let code = ErrorCode::NotFound;
-        let good = format!("# {code}: {}\n\n## Cause\n\nx\n\n## Remedy\n\ny\n", code.title());
-        let problems = |text: &str| {
+        let good_page = format!("# {code}: {}\n\n## Cause\n\nx\n\n## Remedy\n\ny\n", code.title());
+        let problem_count = |text: &str| {
             let page = File::new(&format!("{ERROR_PAGES}{code}.md"), text);
             page_problems(code, &[page]).len()
         };
-        assert_eq!(problems(&good), 0);
-        assert_eq!(problems(&good.replacen(": ", ": Not ", 1)), 1, "the title is another");
-        assert_eq!(problems(&good.replace("## Remedy", "## Advice")), 1, "a section is another");
-        assert_eq!(problems(&good.replace("\ny\n", "\n")), 1, "a section is empty");
+        assert_eq!(problem_count(&good_page), 0);
+        assert_eq!(problem_count(&good_page.replacen(": ", ": Not ", 1)), 1, "the title is wrong");
+        assert_eq!(
+            problem_count(&good_page.replace("## Remedy", "## Advice")),
+            1,
+            "a section is wrong"
+        );
+        assert_eq!(problem_count(&good_page.replace("\ny\n", "\n")), 1, "a section is empty");
         assert_eq!(page_problems(code, &[]).len(), 1, "the page is missing");
     }
 
     #[test]
     fn on_idle_codes() {
         let codes = [ErrorCode::Stale, ErrorCode::StaleLeader];
-        let longer = File::new("a.rs", "// ErrorCode::Stale\nf(ErrorCode::StaleLeader)\n");
-        let found = lines(idle_codes(&codes, &[longer]));
-        assert_eq!(found, ["common/src/code.rs:1: Y2009 (Stale) is never given"]);
+        let source = File::new("a.rs", "// ErrorCode::Stale\nf(ErrorCode::StaleLeader)\n");
+        let findings = lines(idle_codes(&codes, &[source]));
+        assert_eq!(findings, ["common/src/code.rs:1: Y2009 (Stale) is never given"]);
     }
 
     #[test]
     fn on_stray_error_pages() {
         let index = File::new("docs/errors/README.md", "[Y2001](Y2001.md)\n");
-        let known = File::new("docs/errors/Y2001.md", "");
-        let stray = File::new("docs/errors/Y9999.md", "");
+        let known_page = File::new("docs/errors/Y2001.md", "");
+        let stray_page = File::new("docs/errors/Y9999.md", "");
         let codes = [ErrorCode::NotFound];
-        assert!(stray_pages(&codes, &[index.clone(), known.clone()]).is_empty());
-        assert_eq!(stray_pages(&codes, &[index, stray]).len(), 2, "no code, and not in the index");
-        assert_eq!(stray_pages(&codes, &[known]).len(), 1, "no index");
+        assert!(stray_pages(&codes, &[index.clone(), known_page.clone()]).is_empty());
+        assert_eq!(
+            stray_pages(&codes, &[index, stray_page]).len(),
+            2,
+            "no code, and not in the index"
+        );
+        assert_eq!(stray_pages(&codes, &[known_page]).len(), 1, "no index");
     }
 
     #[test]
     fn on_unmapped_modules() {
-        let map = File::new("core/src/lib.rs", "//! `fit`, [`retry`], `a`\nmod plan; // `plan`\n");
-        let source = |path: &str| File::new(path, "");
-        let known = ["core/src/fit.rs", "core/src/retry/tests.rs", "sim/src/x.rs"];
-        assert!(unmapped_modules(&map, &known.map(source)).is_empty());
-        let new = ["core/src/a/b.rs", "core/src/plan/c.rs", "core/src/fits.rs"];
-        let found = lines(unmapped_modules(&map, &new.map(source)));
+        let parent =
+            File::new("core/src/lib.rs", "//! `fit`, [`retry`], `a`\nmod plan; // `plan`\n");
+        let empty_file = |path: &str| File::new(path, "");
+        let listed_paths = ["core/src/fit.rs", "core/src/retry/tests.rs", "sim/src/x.rs"];
+        assert!(unmapped_modules(&parent, &listed_paths.map(empty_file)).is_empty());
+        let new_paths = ["core/src/a/b.rs", "core/src/plan/c.rs", "core/src/fits.rs"];
+        let findings = lines(unmapped_modules(&parent, &new_paths.map(empty_file)));
         assert_eq!(
-            found,
+            findings,
             [
                 "core/src/lib.rs:1: `fits` is not in the list",
                 "core/src/lib.rs:1: `plan` is not in the list",

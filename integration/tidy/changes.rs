@@ -3,30 +3,32 @@
 use crate::lexer::layers;
 use crate::repo::{self, File, Finding};
 
-/// Where the replicated state may be changed. A forecast changes only its private copy.
+/// The paths whose code may change a `State`. The scheduler's forecast changes only its private
+/// copy.
 const MAY_CHANGE_STATE: [&str; 3] =
     ["core/src/apply/", "core/src/state/", "core/scheduler/src/growth/world.rs"];
-/// Methods of tables that change them.
+/// The methods that change a table of the state.
 const CHANGES: [&str; 6] = ["get_mut", "push", "insert", "remove", "set", "make_mut"];
 
-/// Product code that takes the state mutably, or changes a table of it. Tests may: they damage a
-/// state to see that it is noticed.
+/// Finds product code that takes the state mutably, or changes one of its tables. Tests are exempt:
+/// they corrupt a state to check that this is detected.
 fn changes_of_state(file: &File) -> Vec<Finding> {
-    let product = file.path.contains("/src/") && !file.name().ends_with("tests.rs");
-    if !product || MAY_CHANGE_STATE.iter().any(|folder| file.path.starts_with(folder)) {
+    let is_product = file.path.contains("/src/") && !file.name().ends_with("tests.rs");
+    if !is_product || MAY_CHANGE_STATE.iter().any(|prefix| file.path.starts_with(prefix)) {
         return Vec::new();
     }
     let mut findings = Vec::new();
-    for (at, line) in layers(&file.text).code.iter().enumerate() {
+    for (line_index, line) in layers(&file.text).code.iter().enumerate() {
         if line.contains("mod tests") {
             break;
         }
-        let mut complain = |what: &str| findings.push(Finding::new(&file.path, at + 1, what));
+        let mut report =
+            |message: &str| findings.push(Finding::new(&file.path, line_index + 1, message));
         if takes_state_mutably(line) {
-            complain("takes the state mutably; propose a command");
+            report("takes the state mutably; propose a command");
         }
         if changes_a_table(line) {
-            complain("changes a table of the state; propose a command");
+            report("changes a table of the state; propose a command");
         }
     }
     findings
@@ -35,19 +37,19 @@ fn changes_of_state(file: &File) -> Vec<Finding> {
 /// Whether a line has the type `&mut State`, not `&mut StateOfSomethingElse`.
 fn takes_state_mutably(line: &str) -> bool {
     line.split("&mut State").skip(1).any(|rest| {
-        let longer = |c: char| c.is_alphanumeric() || c == '_';
-        !rest.starts_with(longer)
+        let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
+        !rest.starts_with(is_word_char)
     })
 }
 
-/// Whether a line has `state.<table>.<change>(`.
+/// Whether a line contains `state.<table>.<mutating method>(`.
 fn changes_a_table(line: &str) -> bool {
     line.split("state.").skip(1).any(|rest| {
         let mut parts = rest.splitn(3, '.');
         let table = parts.next().unwrap_or_default();
         let method = parts.next().unwrap_or_default().split('(').next().unwrap_or_default();
-        let is_word = table.chars().all(|c| c.is_alphanumeric() || c == '_');
-        is_word && CHANGES.contains(&method)
+        let is_identifier = table.chars().all(|c| c.is_alphanumeric() || c == '_');
+        is_identifier && CHANGES.contains(&method)
     })
 }
 
@@ -60,13 +62,13 @@ fn only_apply_changes_the_state() {
 
 #[test]
 fn the_rule_can_fail() {
-    let count = |path: &str, text: &str| changes_of_state(&File::new(path, text)).len();
-    let taken = "fn plan(state: &mut State, other: &mut StateOfPlan) {}\n";
-    assert_eq!(count("core/src/scheduler/mod.rs", taken), 1);
-    assert_eq!(count("core/src/apply/plan.rs", taken), 0);
-    assert_eq!(count("core/tests/check.rs", taken), 0);
-    let changed =
+    let finding_count = |path: &str, text: &str| changes_of_state(&File::new(path, text)).len();
+    let mutable_borrow = "fn plan(state: &mut State, other: &mut StateOfPlan) {}\n";
+    assert_eq!(finding_count("core/src/scheduler/mod.rs", mutable_borrow), 1);
+    assert_eq!(finding_count("core/src/apply/plan.rs", mutable_borrow), 0);
+    assert_eq!(finding_count("core/tests/check.rs", mutable_borrow), 0);
+    let table_changes =
         "self.state.nodes.get_mut(id);\nstate.jobs.get(id).push(1);\n// state.a.push(1)\n";
-    assert_eq!(count("sim/src/member.rs", changed), 1);
-    assert_eq!(count("sim/src/member.rs", "let a = view.state.get_mut(id);\n"), 0);
+    assert_eq!(finding_count("sim/src/member.rs", table_changes), 1);
+    assert_eq!(finding_count("sim/src/member.rs", "let a = view.state.get_mut(id);\n"), 0);
 }

@@ -1,19 +1,20 @@
-//! Rules for dependencies: they point one way, each one is used, and all crates share one build.
+//! Rules for dependencies: they point one way, each one is used, and all crates select the same
+//! features of third-party packages.
 
 use crate::crates::{self, manifests};
 use crate::repo::{self, File, Finding};
 use std::collections::BTreeSet;
 use toml::Table;
 
-/// Groups of crates, lowest first, and the groups that each may use. A crate belongs to the longest
-/// directory here that contains it, and may use the other crates of its own group.
+/// The layers of crates, lowest first, each with the layers that it may use. A crate belongs to the
+/// longest directory here that contains it, and may use the other crates of its own layer.
 const LAYERS: [(&str, &[&str]); 19] = [
     ("common", &[]),
     ("core", &["common"]),
     ("core/scheduler", &["common", "core"]),
     ("core/autoscaler", &["common", "core", "core/scheduler"]),
     ("proto", &["common"]),
-    // Only its tests use the scheduler: the agent links it.
+    // Only the tests of this crate may use the scheduler, because the agent links the crate.
     ("proto/convert", &["common", "core", "core/scheduler", "proto"]),
     ("runtime", &["common"]),
     ("runtime/allocator", &[]),
@@ -44,7 +45,8 @@ const LAYERS: [(&str, &[&str]); 19] = [
     ("cli", &["*"]),
     ("integration", &["*"]),
 ];
-/// Third-party packages of the crates that do no I/O. A new one is a decision.
+/// The only third-party packages that the crates without I/O may use. Adding one is a design
+/// decision.
 const PURE: [(&str, &[&str]); 5] = [
     ("core/table", &["minicbor"]),
     ("core/autoscaler", &["proptest"]),
@@ -54,7 +56,8 @@ const PURE: [(&str, &[&str]); 5] = [
 ];
 /// The crate that selects the features of all third-party packages.
 const SELECTOR: &str = "integration/dependencies";
-/// Packages that only generated code names, or the example that `integration` builds from the SDK.
+/// Packages that a crate needs although its own sources do not name them: only generated code does,
+/// or the SDK example that `integration` builds.
 const USED_ELSEWHERE: [&str; 3] = ["tonic-prost", "prost-types", "yard-sdk"];
 
 /// Every dependency of a manifest, of any kind, with its settings.
@@ -62,40 +65,51 @@ fn dependencies(manifest: &File) -> Vec<(String, toml::Value)> {
     let root: Table = manifest.text.parse().expect("a manifest is TOML");
     let targets = root.get("target").and_then(|table| table.as_table());
     let targets = targets.into_iter().flat_map(Table::values).filter_map(|table| table.as_table());
-    let shared = root.get("workspace").and_then(|table| table.as_table());
-    let tables = targets.chain([&root]).chain(shared).flatten();
-    let lists = tables.filter(|(name, _)| name.ends_with("dependencies"));
-    lists.filter_map(|(_, list)| list.as_table().cloned()).flatten().collect()
+    let workspace = root.get("workspace").and_then(|table| table.as_table());
+    let tables = targets.chain([&root]).chain(workspace).flatten();
+    let dependency_tables = tables.filter(|(name, _)| name.ends_with("dependencies"));
+    dependency_tables.filter_map(|(_, value)| value.as_table().cloned()).flatten().collect()
 }
 
-/// The group of the crate in a directory.
+/// The entry of [`LAYERS`] for the crate in a directory.
 fn layer(directory: &str) -> Option<(&'static str, &'static [&'static str])> {
-    let contains = |name: &str| directory == name || directory.starts_with(&format!("{name}/"));
-    LAYERS.into_iter().filter(|(name, _)| contains(name)).max_by_key(|(name, _)| name.len())
+    let contains_crate =
+        |layer_dir: &str| directory == layer_dir || directory.starts_with(&format!("{layer_dir}/"));
+    LAYERS
+        .into_iter()
+        .filter(|(layer_dir, _)| contains_crate(layer_dir))
+        .max_by_key(|(layer_dir, _)| layer_dir.len())
 }
 
-/// Dependencies that point the wrong way, or bring I/O where there may be none.
+/// Finds dependencies on a layer that the crate may not use, and unlisted third-party packages in a
+/// crate without I/O.
 fn wrong_dependencies(directory: &str, manifest: &File) -> Vec<Finding> {
-    let finding = |what| Finding::new(&manifest.path, 1, what);
-    let Some((own, may_use)) = layer(directory) else {
-        return vec![finding(format!("{directory} is not in the table LAYERS"))];
+    let to_finding = |message| Finding::new(&manifest.path, 1, message);
+    let Some((own_layer, allowed_layers)) = layer(directory) else {
+        return vec![to_finding(format!("{directory} is not in the table LAYERS"))];
     };
-    let shared = dependencies(repo::get("Cargo.toml"));
-    let pure = PURE.iter().find(|(name, _)| *name == directory);
-    let wrong = |(name, _): (String, _)| {
-        let path = shared.iter().find(|(key, _)| *key == name).and_then(|(_, v)| v.get("path"));
+    let workspace_dependencies = dependencies(repo::get("Cargo.toml"));
+    let pure_crate = PURE.iter().find(|(crate_dir, _)| *crate_dir == directory);
+    let problem_with = |(name, _): (String, _)| {
+        let entry = workspace_dependencies.iter().find(|(key, _)| *key == name);
+        let path = entry.and_then(|(_, settings)| settings.get("path"));
         match path.and_then(|path| layer(path.as_str()?)) {
-            Some((used, _)) => (used != own && may_use != ["*"] && !may_use.contains(&used))
-                .then(|| format!("{directory} may use only {may_use:?}, not {name}")),
-            None => pure
-                .is_some_and(|(_, list)| !list.contains(&name.as_str()))
+            Some((used_layer, _)) => {
+                let is_allowed = used_layer == own_layer
+                    || allowed_layers == ["*"]
+                    || allowed_layers.contains(&used_layer);
+                (!is_allowed)
+                    .then(|| format!("{directory} may use only {allowed_layers:?}, not {name}"))
+            }
+            None => pure_crate
+                .is_some_and(|(_, packages)| !packages.contains(&name.as_str()))
                 .then(|| format!("{name} is not in the closed list of packages of {directory}")),
         }
     };
-    dependencies(manifest).into_iter().filter_map(wrong).map(finding).collect()
+    dependencies(manifest).into_iter().filter_map(problem_with).map(to_finding).collect()
 }
 
-/// Dependencies that no source of their crate names.
+/// Finds the dependencies that no source file of their crate names.
 fn unused_dependencies(manifest: &File, sources: &[&File]) -> Vec<Finding> {
     let words: BTreeSet<&str> = sources.iter().flat_map(|file| repo::words(&file.text)).collect();
     let is_used = |name: &str| words.contains(name.replace('-', "_").as_str());
@@ -104,36 +118,38 @@ fn unused_dependencies(manifest: &File, sources: &[&File]) -> Vec<Finding> {
     unused.map(|name| Finding::new(&manifest.path, 1, format!("{name} is not used"))).collect()
 }
 
-/// Third-party packages that `cargo -p yard-dependencies` would build with other features than a
-/// crate needs, and those that only the selector lists.
-fn feature_drift(selector: &File, crates: &[&File]) -> Vec<Finding> {
+/// Finds third-party packages that `cargo -p yard-dependencies` would build with other features
+/// than a crate needs, and those that only that selector crate lists.
+fn feature_drift(selector: &File, crate_manifests: &[&File]) -> Vec<Finding> {
     let third_party =
         |manifest| dependencies(manifest).into_iter().filter(|(name, _)| !name.starts_with("yard"));
     let selected: Vec<_> = third_party(selector).collect();
     let mut findings = Vec::new();
-    let mut used = BTreeSet::new();
-    for manifest in crates {
+    let mut used_names = BTreeSet::new();
+    for manifest in crate_manifests {
         for (name, settings) in third_party(manifest) {
             let features = settings.get("features");
-            let covers = |(key, chosen): &(String, toml::Value)| {
-                *key == name && (features.is_none() || features == chosen.get("features"))
+            let is_same_selection = |(key, selected_settings): &(String, toml::Value)| {
+                *key == name
+                    && (features.is_none() || features == selected_settings.get("features"))
             };
-            if settings.get("workspace").is_none() || !selected.iter().any(covers) {
-                let what = format!("{name} is not in {}, with the same features", selector.path);
-                findings.push(Finding::new(&manifest.path, 1, what));
+            if settings.get("workspace").is_none() || !selected.iter().any(is_same_selection) {
+                let message = format!("{name} is not in {}, with the same features", selector.path);
+                findings.push(Finding::new(&manifest.path, 1, message));
             }
-            used.insert(name);
+            used_names.insert(name);
         }
     }
-    let unused = selected.iter().filter(|(name, _)| !used.contains(name));
+    let unused = selected.iter().filter(|(name, _)| !used_names.contains(name));
     findings.extend(unused.map(|(name, _)| Finding::new(&selector.path, 1, format!("{name}?"))));
     findings
 }
 
 #[test]
 fn dependencies_point_one_way() {
-    let findings: Vec<_> =
-        manifests().flat_map(|(at, file)| wrong_dependencies(at, file)).collect();
+    let findings: Vec<_> = manifests()
+        .flat_map(|(directory, manifest)| wrong_dependencies(directory, manifest))
+        .collect();
     repo::assert_none("Move the code to the crate where it belongs (ARCHITECTURE.md):", &findings);
 }
 
@@ -141,20 +157,26 @@ fn dependencies_point_one_way() {
 fn every_dependency_is_used() {
     let mut findings = Vec::new();
     for (directory, manifest) in manifests().filter(|(directory, _)| *directory != SELECTOR) {
-        let own = repo::rust_files().filter(|file| crates::owner(&file.path) == Some(directory));
-        findings.extend(unused_dependencies(manifest, &own.collect::<Vec<_>>()));
+        let crate_sources =
+            repo::rust_files().filter(|file| crates::owner(&file.path) == Some(directory));
+        findings.extend(unused_dependencies(manifest, &crate_sources.collect::<Vec<_>>()));
     }
-    let used: Vec<_> = manifests().flat_map(|(_, manifest)| dependencies(manifest)).collect();
-    let shared = dependencies(repo::get("Cargo.toml")).into_iter();
-    let unused = shared.filter(|(name, _)| !used.iter().any(|(key, _)| key == name));
+    let crate_dependencies: Vec<_> =
+        manifests().flat_map(|(_, manifest)| dependencies(manifest)).collect();
+    let workspace_dependencies = dependencies(repo::get("Cargo.toml")).into_iter();
+    let unused = workspace_dependencies
+        .filter(|(name, _)| !crate_dependencies.iter().any(|(key, _)| key == name));
     findings.extend(unused.map(|(name, _)| Finding::new("Cargo.toml", 1, name)));
     repo::assert_none("Remove these dependencies:", &findings);
 }
 
 #[test]
 fn one_crate_selects_all_third_party_features() {
-    let others: Vec<_> = manifests().filter(|(at, _)| *at != SELECTOR).map(|(_, m)| m).collect();
-    let findings = feature_drift(repo::get(&format!("{SELECTOR}/Cargo.toml")), &others);
+    let crate_manifests: Vec<_> = manifests()
+        .filter(|(directory, _)| *directory != SELECTOR)
+        .map(|(_, manifest)| manifest)
+        .collect();
+    let findings = feature_drift(repo::get(&format!("{SELECTOR}/Cargo.toml")), &crate_manifests);
     repo::assert_none("List exactly the packages in use, or `cargo -p` rebuilds them:", &findings);
 }
 
@@ -168,27 +190,30 @@ mod the_rules_can_fail {
 
     #[test]
     fn on_dependencies_that_point_back() {
-        let core = manifest("[dependencies]\nyard-core.workspace = true\n# yard-sim = 1\n");
-        assert_eq!(wrong_dependencies("client/sdk", &core).len(), 1);
-        assert_eq!(wrong_dependencies("agent/shim", &core).len(), 0);
-        let agent = manifest("[dev-dependencies.yard-agent]\nworkspace = true\n");
-        assert_eq!(wrong_dependencies("cli/commands", &agent).len(), 1);
-        assert_eq!(wrong_dependencies("cli", &agent).len(), 0);
+        let uses_core = manifest("[dependencies]\nyard-core.workspace = true\n# yard-sim = 1\n");
+        assert_eq!(wrong_dependencies("client/sdk", &uses_core).len(), 1);
+        assert_eq!(wrong_dependencies("agent/shim", &uses_core).len(), 0);
+        let uses_agent = manifest("[dev-dependencies.yard-agent]\nworkspace = true\n");
+        assert_eq!(wrong_dependencies("cli/commands", &uses_agent).len(), 1);
+        assert_eq!(wrong_dependencies("cli", &uses_agent).len(), 0);
         assert_eq!(wrong_dependencies("new", &manifest("")).len(), 1, "an unknown crate");
     }
 
     #[test]
     fn on_runtimes_in_core() {
-        let tokio =
+        let uses_tokio =
             manifest("[target.'cfg(unix)'.dependencies]\ntokio = \"1\"\nminicbor = \"2\"\n");
-        assert_eq!(wrong_dependencies("core", &tokio).len(), 1);
-        assert_eq!(wrong_dependencies("agent", &tokio).len(), 0);
+        assert_eq!(wrong_dependencies("core", &uses_tokio).len(), 1);
+        assert_eq!(wrong_dependencies("agent", &uses_tokio).len(), 0);
     }
 
     #[test]
     fn on_unused_dependencies() {
-        let both = manifest("[dependencies]\narc-swap = \"1\"\narc = \"1\"\n");
-        assert_eq!(unused_dependencies(&both, &[&File::new("a.rs", "arc_swap::A")]).len(), 1);
+        let two_dependencies = manifest("[dependencies]\narc-swap = \"1\"\narc = \"1\"\n");
+        assert_eq!(
+            unused_dependencies(&two_dependencies, &[&File::new("a.rs", "arc_swap::A")]).len(),
+            1
+        );
     }
 
     #[test]
@@ -196,7 +221,8 @@ mod the_rules_can_fail {
         let selector = manifest("[dependencies]\na.workspace = true\n");
         assert!(feature_drift(&selector, &[&selector]).is_empty());
         assert_eq!(feature_drift(&selector, &[]).len(), 1, "only the selector lists it");
-        let more = manifest("[dependencies]\na = { workspace = true, features = [\"b\"] }\n");
-        assert_eq!(feature_drift(&selector, &[&more]).len(), 1);
+        let with_extra_feature =
+            manifest("[dependencies]\na = { workspace = true, features = [\"b\"] }\n");
+        assert_eq!(feature_drift(&selector, &[&with_extra_feature]).len(), 1);
     }
 }

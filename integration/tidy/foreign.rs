@@ -1,21 +1,21 @@
-//! Rule for foreign formats: the library of the consensus is known in one module only, so that it
-//! can be replaced there.
+//! Rule for foreign formats: only one module may use the Raft library, so that it can be replaced
+//! there.
 
 use crate::lexer::layers;
 use crate::repo::{self, File, Finding};
 
-/// Names of packages, and the one folder whose code may use each.
+/// Third-party packages, each with the only directory whose code may use it.
 const AT_THE_EDGE: [(&str, &str); 1] = [("openraft", "coordinator/consensus/src/raft/")];
 
-/// Code elsewhere that names such a package.
+/// Finds code that names a confined package outside of its directory.
 fn strays(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (at, line) in layers(&file.text).code.iter().enumerate() {
-        for (package, folder) in AT_THE_EDGE {
+    for (line_index, line) in layers(&file.text).code.iter().enumerate() {
+        for (package, directory) in AT_THE_EDGE {
             let words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
-            if !file.path.starts_with(folder) && words.into_iter().any(|word| word == package) {
-                let what = format!("{package} outside {folder}");
-                findings.push(Finding::new(&file.path, at + 1, what));
+            if !file.path.starts_with(directory) && words.into_iter().any(|word| word == package) {
+                let message = format!("{package} outside {directory}");
+                findings.push(Finding::new(&file.path, line_index + 1, message));
             }
         }
     }
@@ -31,10 +31,10 @@ fn foreign_formats_stay_at_the_edge() {
 
 #[test]
 fn the_rule_can_fail() {
-    let count = |path: &str, text: &str| strays(&File::new(path, text)).len();
-    let uses = "use openraft::Raft;\nlet a: openraft::LogId = b();\n";
-    assert_eq!(count("coordinator/consensus/src/proposer/mod.rs", uses), 2);
-    assert_eq!(count("coordinator/consensus/src/raft/mod.rs", uses), 0);
-    assert_eq!(count("coordinator/src/lib.rs", "// openraft\nlet a = \"openraft\";\n"), 0);
-    assert_eq!(count("coordinator/src/lib.rs", "let openraft_like = 1;\n"), 0);
+    let finding_count = |path: &str, text: &str| strays(&File::new(path, text)).len();
+    let two_uses = "use openraft::Raft;\nlet a: openraft::LogId = b();\n";
+    assert_eq!(finding_count("coordinator/consensus/src/proposer/mod.rs", two_uses), 2);
+    assert_eq!(finding_count("coordinator/consensus/src/raft/mod.rs", two_uses), 0);
+    assert_eq!(finding_count("coordinator/src/lib.rs", "// openraft\nlet a = \"openraft\";\n"), 0);
+    assert_eq!(finding_count("coordinator/src/lib.rs", "let openraft_like = 1;\n"), 0);
 }

@@ -1,129 +1,134 @@
-//! Splits Rust source into code and comments, so that a word in a string or in a comment is not
-//! taken for code. Exact enough for searching words; it is no parser.
+//! Splits Rust source into code, comments and strings, so that a word in a string or a comment is
+//! not mistaken for code. It is exact enough for searching words, but is not a parser.
 
-/// A Rust source, line by line, in layers.
+/// A Rust source file, split into its code, comments and strings.
 #[derive(Debug, Default)]
 pub(crate) struct Layers {
-    /// Code, with the content of strings and characters blanked.
+    /// The code of each line, with the content of string and character literals replaced by spaces.
     pub(crate) code: Vec<String>,
-    /// Text of the comments.
+    /// The comments of each line.
     pub(crate) comments: Vec<String>,
-    /// The content of string literals, with line numbers from 1; one entry for each line of each.
+    /// The content of string literals, with line numbers from 1. A multi-line literal has one entry
+    /// per line.
     pub(crate) strings: Vec<(usize, String)>,
 }
 
-/// What the current character belongs to.
+/// The kind of token that the current character belongs to.
 #[derive(Clone, Copy)]
 enum Within {
     Code,
     LineComment,
-    /// How many comments are open.
+    /// A block comment, with its nesting depth.
     BlockComment(u32),
-    /// Whether the character before was an escaping backslash.
+    /// A string literal. `is_escaped` is set after an escaping backslash.
     Text {
         escaped: bool,
     },
-    /// Hashes that close it.
+    /// A raw string literal, with the number of `#` that closes it.
     RawText(usize),
 }
 
-/// Splits a source into its layers.
+/// Splits a source file into its code, comments and strings.
 pub(crate) fn layers(text: &str) -> Layers {
-    let mut layers = Layers::default();
-    let mut within = Within::Code;
+    let mut split = Layers::default();
+    let mut state = Within::Code;
     for line in text.lines() {
         let mut code = String::new();
         let mut comment = String::new();
         let mut string = String::new();
-        let number = layers.code.len() + 1;
-        let symbols: Vec<char> = line.chars().collect();
-        let mut at = 0;
-        while at < symbols.len() {
-            let (next, taken) = step(within, &symbols, at);
-            let part = &symbols[at..at + taken];
-            match (within, next) {
-                // A character literal loses its content.
-                (Within::Code, Within::Code) if taken > 1 => code.push_str("' '"),
-                (Within::Code, Within::Code) => code.extend(part),
+        let line_number = split.code.len() + 1;
+        let chars: Vec<char> = line.chars().collect();
+        let mut position = 0;
+        while position < chars.len() {
+            let (next_state, consumed) = step(state, &chars, position);
+            let token = &chars[position..position + consumed];
+            match (state, next_state) {
+                // Only a character literal consumes more than one character here. Drop its content.
+                (Within::Code, Within::Code) if consumed > 1 => code.push_str("' '"),
+                (Within::Code, Within::Code) => code.extend(token),
                 (Within::Code, Within::Text { .. } | Within::RawText(_)) => code.push('"'),
                 (Within::Text { .. } | Within::RawText(_), Within::Code) => {
                     code.push('"');
-                    layers.strings.push((number, std::mem::take(&mut string)));
+                    split.strings.push((line_number, std::mem::take(&mut string)));
                 }
                 (Within::Text { .. } | Within::RawText(_), _) => {
                     code.push(' ');
-                    string.extend(part);
+                    string.extend(token);
                 }
-                _ => comment.extend(part),
+                _ => comment.extend(token),
             }
-            within = next;
-            at += taken;
+            state = next_state;
+            position += consumed;
         }
-        within = match within {
+        state = match state {
             Within::LineComment => Within::Code,
-            // A backslash at the end escapes the line break, nothing on the next line.
+            // A backslash at the end of a line escapes the line break, not the next line's first
+            // character.
             Within::Text { .. } => Within::Text { escaped: false },
-            Within::Code | Within::BlockComment(_) | Within::RawText(_) => within,
+            Within::Code | Within::BlockComment(_) | Within::RawText(_) => state,
         };
         if !string.is_empty() {
-            layers.strings.push((number, string));
+            split.strings.push((line_number, string));
         }
-        layers.code.push(code);
-        layers.comments.push(comment);
+        split.code.push(code);
+        split.comments.push(comment);
     }
-    layers
+    split
 }
 
-/// Where the scan stands after the symbols at `at`, and how many symbols that took.
-fn step(within: Within, symbols: &[char], at: usize) -> (Within, usize) {
-    let follows =
-        |text: &str| text.chars().enumerate().all(|(i, c)| symbols.get(at + i) == Some(&c));
-    match within {
-        Within::Code if follows("//") => (Within::LineComment, 2),
-        Within::Code if follows("/*") => (Within::BlockComment(1), 2),
-        Within::Code if follows("\"") => (Within::Text { escaped: false }, 1),
-        Within::Code => match raw_text_start(symbols, at) {
+/// Scans the next token at `position`. Returns the state after it, and its length in characters.
+fn step(state: Within, chars: &[char], position: usize) -> (Within, usize) {
+    let starts_with = |text: &str| {
+        text.chars().enumerate().all(|(offset, c)| chars.get(position + offset) == Some(&c))
+    };
+    match state {
+        Within::Code if starts_with("//") => (Within::LineComment, 2),
+        Within::Code if starts_with("/*") => (Within::BlockComment(1), 2),
+        Within::Code if starts_with("\"") => (Within::Text { escaped: false }, 1),
+        Within::Code => match raw_text_start(chars, position) {
             Some(hashes) => (Within::RawText(hashes), hashes + 2),
-            None => (Within::Code, character_len(symbols, at).unwrap_or(1)),
+            None => (Within::Code, character_len(chars, position).unwrap_or(1)),
         },
         Within::LineComment => (Within::LineComment, 1),
-        Within::BlockComment(open) if follows("/*") => (Within::BlockComment(open + 1), 2),
-        Within::BlockComment(1) if follows("*/") => (Within::Code, 2),
-        Within::BlockComment(open) if follows("*/") => (Within::BlockComment(open - 1), 2),
-        Within::BlockComment(open) => (Within::BlockComment(open), 1),
+        Within::BlockComment(depth) if starts_with("/*") => (Within::BlockComment(depth + 1), 2),
+        Within::BlockComment(1) if starts_with("*/") => (Within::Code, 2),
+        Within::BlockComment(depth) if starts_with("*/") => (Within::BlockComment(depth - 1), 2),
+        Within::BlockComment(depth) => (Within::BlockComment(depth), 1),
         Within::Text { escaped: true } => (Within::Text { escaped: false }, 1),
-        Within::Text { escaped: false } if follows("\"") => (Within::Code, 1),
-        Within::Text { escaped: false } => (Within::Text { escaped: follows("\\") }, 1),
-        Within::RawText(hashes) if follows("\"") && hashes_after(symbols, at) >= hashes => {
+        Within::Text { escaped: false } if starts_with("\"") => (Within::Code, 1),
+        Within::Text { escaped: false } => (Within::Text { escaped: starts_with("\\") }, 1),
+        Within::RawText(hashes) if starts_with("\"") && hashes_after(chars, position) >= hashes => {
             (Within::Code, hashes + 1)
         }
         Within::RawText(hashes) => (Within::RawText(hashes), 1),
     }
 }
 
-/// Hashes right after a position.
-fn hashes_after(symbols: &[char], at: usize) -> usize {
-    symbols[at + 1..].iter().take_while(|c| **c == '#').count()
+/// The number of consecutive `#` right after `position`.
+fn hashes_after(chars: &[char], position: usize) -> usize {
+    chars[position + 1..].iter().take_while(|c| **c == '#').count()
 }
 
-/// Number of hashes when a raw string starts here: `r"`, `r#"`, also at the `r` of `br"`.
-fn raw_text_start(symbols: &[char], at: usize) -> Option<usize> {
-    let word_before = |c: &char| c.is_alphanumeric() && *c != 'b' || *c == '_';
-    if symbols[at] != 'r' || at > 0 && word_before(&symbols[at - 1]) {
+/// If a raw string starts at `position`, its number of `#`. This matches the `r` of `r"`, `r#"` and
+/// `br"`.
+fn raw_text_start(chars: &[char], position: usize) -> Option<usize> {
+    let continues_identifier = |c: &char| c.is_alphanumeric() && *c != 'b' || *c == '_';
+    if chars[position] != 'r' || position > 0 && continues_identifier(&chars[position - 1]) {
         return None;
     }
-    let hashes = hashes_after(symbols, at);
-    (symbols.get(at + 1 + hashes) == Some(&'"')).then_some(hashes)
+    let hashes = hashes_after(chars, position);
+    (chars.get(position + 1 + hashes) == Some(&'"')).then_some(hashes)
 }
 
-/// Length of the character literal that starts here; a lifetime is none.
-fn character_len(symbols: &[char], at: usize) -> Option<usize> {
-    if symbols[at] != '\'' {
+/// The length of the character literal that starts at `position`. `None` for a lifetime or any
+/// other token.
+fn character_len(chars: &[char], position: usize) -> Option<usize> {
+    if chars[position] != '\'' {
         return None;
     }
-    match symbols.get(at + 1)? {
-        '\\' => symbols[at + 3..].iter().position(|c| *c == '\'').map(|end| end + 4),
-        _ => (symbols.get(at + 2) == Some(&'\'')).then_some(3),
+    match chars.get(position + 1)? {
+        '\\' => chars[position + 3..].iter().position(|c| *c == '\'').map(|end| end + 4),
+        _ => (chars.get(position + 2) == Some(&'\'')).then_some(3),
     }
 }
 
@@ -138,19 +143,19 @@ fn strings_and_comments_are_no_code() {
         "\"; code()",
     ]
     .join("\n");
-    let layers = layers(&source);
-    assert_eq!(layers.code[0].trim_end(), "let a = \"      \";");
-    assert_eq!(layers.comments[0], "// why /* not");
-    assert_eq!(layers.strings[0], (1, "x // y".to_string()));
+    let split = layers(&source);
+    assert_eq!(split.code[0].trim_end(), "let a = \"      \";");
+    assert_eq!(split.comments[0], "// why /* not");
+    assert_eq!(split.strings[0], (1, "x // y".to_string()));
     assert_eq!(
-        layers.code[1], "let b = \"             \"; let c: &'a u8 = b' ';  end",
+        split.code[1], "let b = \"             \"; let c: &'a u8 = b' ';  end",
         "raw text, lifetimes and nested comments"
     );
-    assert_eq!(layers.comments[1], "/* one /* two */ still */");
-    assert_eq!(layers.code[2], "let d = \"   ");
-    assert_eq!(layers.code[3], "             \"; done(' ', ' ', ' ');");
+    assert_eq!(split.comments[1], "/* one /* two */ still */");
+    assert_eq!(split.code[2], "let d = \"   ");
+    assert_eq!(split.code[3], "             \"; done(' ', ' ', ' ');");
     assert_eq!(
-        layers.code[5], "\"; code()",
-        "the string ends at the first mark of its second line"
+        split.code[5], "\"; code()",
+        "the string ends at the first quote of its second line"
     );
 }

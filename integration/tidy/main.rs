@@ -1,11 +1,11 @@
 //! Tidy: the project's rules that can be checked from the files of the repository.
 //!
-//! One module per kind of rule. A rule is a pure function from texts to [`repo::Finding`]s, so
-//! that it can be tried on small bad inputs: a rule that cannot fail is no rule. Its test over the
-//! real repository lists every finding as `file:line: what`, with the remedy in front.
+//! Each module has one kind of rule. A rule is a pure function from texts to [`repo::Finding`]s, so
+//! that tests can show on small bad inputs that it is able to fail. Its test on the real repository
+//! prints the remedy, and then every finding as `file:line: message`.
 //!
-//! What a compiler or clippy can check is not checked here again: see `Cargo.toml`, `clippy.toml`
-//! and `core/clippy.toml`.
+//! Rules that the compiler or clippy can check are not repeated here: see `Cargo.toml`,
+//! `clippy.toml` and `core/clippy.toml`.
 
 mod catalogue;
 mod changes;

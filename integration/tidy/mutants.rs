@@ -1,5 +1,5 @@
-//! Rule for mutants, the deliberate bugs that the simulator must catch: the list of
-//! `sim/src/mutants.rs` and the places in the code agree.
+//! Rule for mutants, the deliberate bugs that the simulator must catch: the list in
+//! `sim/src/mutants.rs` matches the `mutant!` calls in the code.
 
 use crate::lexer::layers;
 use crate::repo::{self, File, Finding};
@@ -7,55 +7,55 @@ use std::collections::BTreeMap;
 
 const LIST: &str = "sim/src/mutants.rs";
 
-/// Mutants with the first place that names each.
+/// The path and line number of each mutant's first occurrence, by name.
 type Places = BTreeMap<String, (String, usize)>;
 
-/// Mutants that code names, as in `mutant!("late_lease")`.
+/// The mutants that the code uses, as in `mutant!("late_lease")`.
 fn in_code(sources: &[File]) -> Places {
-    let mut places = Places::new();
+    let mut locations = Places::new();
     for source in sources.iter().filter(|source| source.path != LIST) {
-        // Comments may speak of mutants: only a mark that is code counts.
+        // Comments may mention mutants, so count only the calls in code.
         let code = layers(&source.text).code;
-        for (at, (line, code)) in source.text.lines().zip(&code).enumerate() {
-            let marks = code.matches("mutant!(\"").count();
-            for rest in line.split("mutant!(\"").skip(1).take(marks) {
+        for (line_index, (line, code)) in source.text.lines().zip(&code).enumerate() {
+            let call_count = code.matches("mutant!(\"").count();
+            for rest in line.split("mutant!(\"").skip(1).take(call_count) {
                 let name = rest.split('"').next().unwrap_or(rest);
-                places.entry(name.to_string()).or_insert((source.path.clone(), at + 1));
+                locations.entry(name.to_string()).or_insert((source.path.clone(), line_index + 1));
             }
         }
     }
-    places
+    locations
 }
 
-/// Mutants of the list: the first text of each `mutant("name", ..)`.
+/// The mutants in the list: the first string literal of each `mutant("name", ..)`.
 fn in_list(list: &File) -> Places {
-    let mut places = Places::new();
+    let mut locations = Places::new();
     let code = layers(&list.text).code;
-    let mut expected = false;
-    for (at, (line, code)) in list.text.lines().zip(&code).enumerate() {
-        expected = expected || code.contains("mutant(") && !code.contains("fn ");
-        if expected && code.contains('"') {
+    let mut is_name_pending = false;
+    for (line_index, (line, code)) in list.text.lines().zip(&code).enumerate() {
+        is_name_pending = is_name_pending || code.contains("mutant(") && !code.contains("fn ");
+        if is_name_pending && code.contains('"') {
             let name = line.split('"').nth(1).unwrap_or_default();
-            places.entry(name.to_string()).or_insert((list.path.clone(), at + 1));
-            expected = false;
+            locations.entry(name.to_string()).or_insert((list.path.clone(), line_index + 1));
+            is_name_pending = false;
         }
     }
-    places
+    locations
 }
 
-/// Mutants that stand in one of the two places only.
+/// Finds mutants that are only in the list, or only in the code.
 fn one_sided(list: &File, sources: &[File]) -> Vec<Finding> {
-    let listed = in_list(list);
-    let coded = in_code(sources);
-    let missing = |from: &Places, other: &Places, what: &str| {
-        let lone = from.iter().filter(|(name, _)| !other.contains_key(*name));
-        let finding = |(name, (path, line)): (&String, &(String, usize))| {
-            Finding::new(path, *line, format!("mutant {name:?} {what}"))
+    let listed_mutants = in_list(list);
+    let code_mutants = in_code(sources);
+    let report_missing = |mutants: &Places, counterparts: &Places, problem: &str| {
+        let unmatched = mutants.iter().filter(|(name, _)| !counterparts.contains_key(*name));
+        let to_finding = |(name, (path, line)): (&String, &(String, usize))| {
+            Finding::new(path, *line, format!("mutant {name:?} {problem}"))
         };
-        lone.map(finding).collect::<Vec<Finding>>()
+        unmatched.map(to_finding).collect::<Vec<Finding>>()
     };
-    let mut findings = missing(&coded, &listed, &format!("is not in {LIST}"));
-    findings.extend(missing(&listed, &coded, "stands nowhere in the code"));
+    let mut findings = report_missing(&code_mutants, &listed_mutants, &format!("is not in {LIST}"));
+    findings.extend(report_missing(&listed_mutants, &code_mutants, "stands nowhere in the code"));
     findings
 }
 
@@ -73,10 +73,10 @@ fn the_rule_can_fail() {
         File::new(LIST, "// \"old_one\"\nmutant(\"late_lease\", \"a lease\"),\nmutant(\n\"b_c\",");
     let code = "if mutant!(\"late_lease\") {}\n// mutant!(\"spoken_of\")\n\
                 if yard_core::mutant!(\"half_gang\") {}\n";
-    let found = one_sided(&list, &[File::new("core/src/a.rs", code)]);
-    let found: Vec<String> = found.iter().map(ToString::to_string).collect();
+    let findings = one_sided(&list, &[File::new("core/src/a.rs", code)]);
+    let findings: Vec<String> = findings.iter().map(ToString::to_string).collect();
     assert_eq!(
-        found,
+        findings,
         [
             "core/src/a.rs:3: mutant \"half_gang\" is not in sim/src/mutants.rs",
             "sim/src/mutants.rs:4: mutant \"b_c\" stands nowhere in the code",

@@ -1,4 +1,4 @@
-//! What the rules read, and how they report.
+//! The repository's files, which the rules read, and the findings that the rules report.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -8,30 +8,30 @@ use std::sync::OnceLock;
 /// A text file of the repository.
 #[derive(Clone, Debug)]
 pub(crate) struct File {
-    /// Path from the root of the repository, with `/`.
+    /// The path from the root of the repository, separated by `/`.
     pub(crate) path: String,
-    /// Its content.
+    /// The file's content.
     pub(crate) text: String,
 }
 
 impl File {
-    /// A file that exists in a test only.
+    /// Creates a file in memory, as the input for a rule's own test.
     pub(crate) fn new(path: &str, text: &str) -> File {
         File { path: path.to_string(), text: text.to_string() }
     }
 
     /// Whether the file's name ends in `.extension`.
     pub(crate) fn has_extension(&self, extension: &str) -> bool {
-        Path::new(&self.path).extension().is_some_and(|found| found == extension)
+        Path::new(&self.path).extension().is_some_and(|actual| actual == extension)
     }
 
-    /// Last part of the path.
+    /// The last component of the path.
     pub(crate) fn name(&self) -> &str {
         self.path.rsplit('/').next().unwrap_or(&self.path)
     }
 }
 
-/// One place that breaks a rule.
+/// A violation of a rule, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
     path: String,
@@ -40,9 +40,9 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    /// A finding in a line, counted from 1.
-    pub(crate) fn new(path: &str, line: usize, what: impl Into<String>) -> Finding {
-        Finding { path: path.to_string(), line, what: what.into() }
+    /// Creates a finding. Lines are numbered from 1.
+    pub(crate) fn new(path: &str, line: usize, message: impl Into<String>) -> Finding {
+        Finding { path: path.to_string(), line, what: message.into() }
     }
 }
 
@@ -52,7 +52,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Fails with every finding, and with what to do about them.
+/// Fails the test if there are findings, and prints the remedy and all of them.
 #[track_caller]
 pub(crate) fn assert_none(remedy: &str, findings: &[Finding]) {
     let list: Vec<String> = findings.iter().map(|finding| format!("  {finding}")).collect();
@@ -69,15 +69,15 @@ pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// Every text file of the repository, by path.
+/// Every text file of the repository, sorted by path.
 pub(crate) fn files() -> &'static [File] {
     static FILES: OnceLock<Vec<File>> = OnceLock::new();
     FILES.get_or_init(|| {
         let mut paths = paths_of_git().unwrap_or_else(paths_of_walk);
         paths.sort();
         paths.dedup();
-        // Pictures and the like are not UTF-8 and have no lines to check; a file that git knows
-        // may be deleted in the working tree.
+        // Skip unreadable files: images and other binaries are not UTF-8, and a tracked file may be
+        // deleted in the working tree.
         let read = |path: String| {
             let text = std::fs::read_to_string(root().join(&path)).ok()?;
             Some(File { path, text })
@@ -98,14 +98,14 @@ pub(crate) fn find(path: &str) -> Option<&'static File> {
     files().iter().find(|file| file.path == path)
 }
 
-/// The file at a path that the repository must have.
+/// The file at a path. Panics if the repository lacks it.
 #[track_caller]
 pub(crate) fn get(path: &str) -> &'static File {
     find(path).unwrap_or_else(|| panic!("{path} is missing"))
 }
 
-/// Tracked files, and new ones that git does not ignore. `None` outside a git checkout, or when
-/// git refuses the folder because another user owns it.
+/// The tracked files, and the untracked ones that git does not ignore. `None` outside a git
+/// checkout, or if git refuses the directory because another user owns it.
 fn paths_of_git() -> Option<Vec<String>> {
     let arguments = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let output = Command::new("git").arg("-C").arg(root()).args(arguments).output().ok()?;
@@ -116,12 +116,12 @@ fn paths_of_git() -> Option<Vec<String>> {
     Some(list.split('\0').filter(|path| !path.is_empty()).map(str::to_string).collect())
 }
 
-/// Every file below the root but build outputs: for a source archive without `.git`.
+/// Every file below the root, except build outputs. This is for a source archive without `.git`.
 fn paths_of_walk() -> Vec<String> {
-    let mut found = Vec::new();
-    let mut folders: Vec<PathBuf> = vec![root().to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        let entries = std::fs::read_dir(&folder).expect("a folder of the repository is readable");
+    let mut paths = Vec::new();
+    let mut pending_dirs: Vec<PathBuf> = vec![root().to_path_buf()];
+    while let Some(directory) = pending_dirs.pop() {
+        let entries = std::fs::read_dir(&directory).expect("a repository directory is readable");
         for entry in entries.filter_map(Result::ok) {
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = entry.path();
@@ -129,20 +129,23 @@ fn paths_of_walk() -> Vec<String> {
                 continue;
             }
             if path.is_dir() {
-                folders.push(path);
-            } else if let Ok(inside) = path.strip_prefix(root()) {
-                found.push(inside.to_string_lossy().replace('\\', "/"));
+                pending_dirs.push(path);
+            } else if let Ok(relative_path) = path.strip_prefix(root()) {
+                paths.push(relative_path.to_string_lossy().replace('\\', "/"));
             }
         }
     }
-    found
+    paths
 }
 
 #[test]
 fn the_walk_finds_what_the_rules_read() {
-    let walked = paths_of_walk();
+    let walked_paths = paths_of_walk();
     for path in ["Cargo.toml", "common/src/limits.rs", ".cargo/config.toml"] {
-        assert!(find(path).is_some(), "the rules read no {path}");
-        assert!(walked.iter().any(|found| found == path), "the walk finds no {path}");
+        assert!(find(path).is_some(), "the rules do not read {path}");
+        assert!(
+            walked_paths.iter().any(|walked_path| walked_path == path),
+            "the walk misses {path}"
+        );
     }
 }

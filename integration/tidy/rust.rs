@@ -1,9 +1,10 @@
-//! Rules for Rust sources: no unfinished work, no test that hides a skip, no silent `unsafe`.
+//! Rules for Rust sources: no unfinished work, no test that skips itself silently, and no
+//! unexplained `unsafe`.
 
 use crate::lexer::{Layers, layers};
 use crate::repo::{self, File, Finding};
 
-/// Code that must not stay, and why.
+/// Banned code, each with the advice that its finding gives.
 const BANNED_CODE: [(&str, &str); 6] = [
     ("todo!(", "unfinished; return an error that says so, or finish it"),
     ("unimplemented!(", "unfinished; return an error that says so, or finish it"),
@@ -12,47 +13,51 @@ const BANNED_CODE: [(&str, &str); 6] = [
     ("#[ignore]", "say what the test needs, as in #[ignore = \"slow: needs JAX\"]"),
     ("allow(warnings", "name the one lint, and why"),
 ];
-/// Marks of unfinished work in comments. Each needs an owner.
+/// Markers of unfinished work in comments. Each needs an owner.
 const MARKS: [&str; 3] = ["TODO", "FIXME", "XXX"];
-/// The crates that may be unsafe: system calls, the allocator, and a C interface for tests.
+/// The crates that may use `unsafe`: system calls, the allocator, and a C interface for tests.
 const UNSAFE_CRATES: [&str; 3] = ["agent/sys/", "runtime/allocator/", "fake-nvml/"];
 
-/// Banned words in code; a string or comment may name them.
+/// Finds banned code. Strings and comments may mention it.
 fn banned_code(file: &File) -> Vec<Finding> {
-    let layers = layers(&file.text);
     let mut findings = Vec::new();
-    for (at, line) in layers.code.iter().enumerate() {
-        for (banned, why) in BANNED_CODE {
+    for (line_index, line) in layers(&file.text).code.iter().enumerate() {
+        for (banned, advice) in BANNED_CODE {
             if line.contains(banned) {
-                findings.push(Finding::new(&file.path, at + 1, format!("{banned}...: {why}")));
+                findings.push(Finding::new(
+                    &file.path,
+                    line_index + 1,
+                    format!("{banned}...: {advice}"),
+                ));
             }
         }
     }
     findings
 }
 
-/// Tests that pass on any panic, the wrong one too.
+/// Finds `should_panic` tests without an expected message, which would pass on any panic.
 fn vague_panics(file: &File) -> Vec<Finding> {
     let code = layers(&file.text).code;
     let mut findings = Vec::new();
-    for (at, line) in code.iter().enumerate() {
+    for (line_index, line) in code.iter().enumerate() {
         let Some((_, attribute)) = line.split_once("#[should_panic") else { continue };
-        let rest = code[at + 1..].iter().map(String::as_str);
-        let attribute: String = std::iter::once(attribute).chain(rest).collect();
+        let later_lines = code[line_index + 1..].iter().map(String::as_str);
+        let attribute: String = std::iter::once(attribute).chain(later_lines).collect();
         let attribute = attribute.split(']').next().unwrap_or_default();
         if !attribute.contains("expected") {
-            let what = "should_panic needs expected = \"...\"; any panic would pass";
-            findings.push(Finding::new(&file.path, at + 1, what));
+            let message = "should_panic needs expected = \"...\"; any panic would pass";
+            findings.push(Finding::new(&file.path, line_index + 1, message));
         }
     }
     findings
 }
 
-/// Tests that return early: they would count as passed without having run.
+/// Finds tests that return early: they would count as passed without having run.
 fn early_returns(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
+    // Inside a test, this is the line that will end it: a closing brace with the same indentation.
     let mut closing_line: Option<String> = None;
-    for (at, line) in layers(&file.text).code.iter().enumerate() {
+    for (line_index, line) in layers(&file.text).code.iter().enumerate() {
         let statement = line.trim();
         if statement == "#[test]" || statement.starts_with("#[tokio::test") {
             closing_line = Some(format!("{}}}", &line[..line.len() - line.trim_start().len()]));
@@ -60,24 +65,26 @@ fn early_returns(file: &File) -> Vec<Finding> {
             closing_line = None;
         } else if closing_line.is_some() && (line.contains("return;") || line.contains("return }"))
         {
-            findings.push(Finding::new(&file.path, at + 1, "returns early"));
+            findings.push(Finding::new(&file.path, line_index + 1, "returns early"));
         }
     }
     findings
 }
 
-/// Marks of unfinished work that nobody owns.
+/// Finds markers of unfinished work that name no owner.
 fn marks_without_owner(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (at, line) in layers(&file.text).comments.iter().enumerate() {
-        for mark in MARKS {
-            for (start, _) in line.match_indices(mark) {
-                let rest = &line[start + mark.len()..];
-                let word = |c: char| c.is_alphanumeric() || c == '_';
-                let whole = !line[..start].ends_with(word) && !rest.starts_with(word);
-                if whole && !rest.starts_with('(') {
-                    let what = format!("{mark} without an owner: write {mark}(name), or do it");
-                    findings.push(Finding::new(&file.path, at + 1, what));
+    for (line_index, line) in layers(&file.text).comments.iter().enumerate() {
+        for marker in MARKS {
+            for (start, _) in line.match_indices(marker) {
+                let rest = &line[start + marker.len()..];
+                let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
+                let is_whole_word =
+                    !line[..start].ends_with(is_word_char) && !rest.starts_with(is_word_char);
+                if is_whole_word && !rest.starts_with('(') {
+                    let message =
+                        format!("{marker} without an owner: write {marker}(name), or do it");
+                    findings.push(Finding::new(&file.path, line_index + 1, message));
                 }
             }
         }
@@ -85,47 +92,54 @@ fn marks_without_owner(file: &File) -> Vec<Finding> {
     findings
 }
 
-/// Whether a crate has something that no safe code can do: system calls, or a C interface.
+/// Whether a file is in one of [`UNSAFE_CRATES`].
 fn may_be_unsafe(file: &File) -> bool {
-    UNSAFE_CRATES.iter().any(|folder| file.path.starts_with(folder))
+    UNSAFE_CRATES.iter().any(|directory| file.path.starts_with(directory))
 }
 
-/// `unsafe` outside the crate of system calls, or inside it without its argument.
+/// Finds `unsafe` outside of [`UNSAFE_CRATES`], and `unsafe` inside them without a safety comment.
 fn silent_unsafe(file: &File) -> Vec<Finding> {
     let Layers { code, comments, .. } = layers(&file.text);
     let mut findings = Vec::new();
-    for (at, line) in code.iter().enumerate() {
+    for (line_index, line) in code.iter().enumerate() {
         let words: Vec<&str> = line.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-        let lifts = words.contains(&"unsafe_code") && line.contains("allow(");
-        if !lifts && !words.contains(&"unsafe") {
+        let allows_unsafe = words.contains(&"unsafe_code") && line.contains("allow(");
+        if !allows_unsafe && !words.contains(&"unsafe") {
             continue;
         }
         if !may_be_unsafe(file) {
-            findings.push(Finding::new(&file.path, at + 1, "unsafe outside agent/sys"));
+            findings.push(Finding::new(&file.path, line_index + 1, "unsafe outside agent/sys"));
             continue;
         }
-        // The argument stands in the comment lines right above.
-        let above = (0..at).rev().take_while(|i| code[*i].trim().is_empty());
-        let argued = above.into_iter().any(|i| comments[i].contains("SAFETY:"));
-        if !lifts && !argued {
-            findings.push(Finding::new(&file.path, at + 1, "unsafe without // SAFETY: above it"));
+        // The safety comment must be in the comment lines directly above.
+        let lines_above = (0..line_index).rev().take_while(|index| code[*index].trim().is_empty());
+        let has_safety_comment =
+            lines_above.into_iter().any(|index| comments[index].contains("SAFETY:"));
+        if !allows_unsafe && !has_safety_comment {
+            findings.push(Finding::new(
+                &file.path,
+                line_index + 1,
+                "unsafe without // SAFETY: above it",
+            ));
         }
     }
     findings
 }
 
-/// The root of a crate that does not state its stand on `unsafe`.
+/// Finds a crate root without an `unsafe_code` lint attribute. It must be `forbid`, except in
+/// [`UNSAFE_CRATES`].
 fn crate_root_without_stand(file: &File) -> Vec<Finding> {
     let is_root = file.path.ends_with("src/lib.rs") || file.path.ends_with("src/main.rs");
-    let stand = if may_be_unsafe(file) { "(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
-    let states = || layers(&file.text).code.iter().any(|line| line.ends_with(stand));
-    if !is_root || states() {
+    let attribute = if may_be_unsafe(file) { "(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
+    let has_attribute = || layers(&file.text).code.iter().any(|line| line.ends_with(attribute));
+    if !is_root || has_attribute() {
         return Vec::new();
     }
-    vec![Finding::new(&file.path, 1, format!("{stand} is missing"))]
+    vec![Finding::new(&file.path, 1, format!("{attribute} is missing"))]
 }
 
-/// Sources that do not begin with what they are for. Tests beside a module share its doc.
+/// Finds a source file that does not begin with a module doc. A `tests.rs` is exempt, because its
+/// parent's doc covers it.
 fn without_purpose(file: &File) -> Vec<Finding> {
     if file.text.starts_with("//! ") || file.name().ends_with("tests.rs") {
         return Vec::new();
@@ -181,7 +195,7 @@ fn every_crate_takes_a_stand_on_unsafe() {
 mod the_rules_can_fail {
     use super::*;
 
-    /// Lines that a check complains about.
+    /// Runs a check on one file, and returns its findings as text.
     fn lines(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> Vec<String> {
         check(&File::new(path, text)).iter().map(ToString::to_string).collect()
     }
@@ -189,11 +203,11 @@ mod the_rules_can_fail {
     #[test]
     fn on_banned_code() {
         for (banned, _) in BANNED_CODE {
-            let found = lines(banned_code, "a.rs", &format!("fn a() {{\n    {banned}\n}}\n"));
-            assert_eq!(found.len(), 1, "{banned}");
-            assert!(found[0].starts_with("a.rs:2: "), "{found:?}");
-            let spoken = format!("// no {banned} here\nlet a = \"{banned}\";\n");
-            assert!(lines(banned_code, "a.rs", &spoken).is_empty(), "{banned}");
+            let findings = lines(banned_code, "a.rs", &format!("fn a() {{\n    {banned}\n}}\n"));
+            assert_eq!(findings.len(), 1, "{banned}");
+            assert!(findings[0].starts_with("a.rs:2: "), "{findings:?}");
+            let only_mentioned = format!("// no {banned} here\nlet a = \"{banned}\";\n");
+            assert!(lines(banned_code, "a.rs", &only_mentioned).is_empty(), "{banned}");
         }
     }
 
@@ -206,8 +220,8 @@ mod the_rules_can_fail {
     #[test]
     fn on_vague_panics() {
         assert_eq!(lines(vague_panics, "a.rs", "#[should_panic]\nfn a() {}\n").len(), 1);
-        let broken = "#[should_panic(\n    expected = \"Gang\"\n)]\nfn a() {}\n";
-        assert!(lines(vague_panics, "a.rs", broken).is_empty());
+        let multi_line = "#[should_panic(\n    expected = \"Gang\"\n)]\nfn a() {}\n";
+        assert!(lines(vague_panics, "a.rs", multi_line).is_empty());
     }
 
     #[test]
@@ -225,12 +239,12 @@ mod the_rules_can_fail {
 
     #[test]
     fn on_unsafe() {
-        let bare = "fn a() {\n    unsafe { b() }\n}\n";
-        assert_eq!(lines(silent_unsafe, "core/src/a.rs", bare).len(), 1);
-        assert_eq!(lines(silent_unsafe, "agent/sys/src/a.rs", bare).len(), 1);
-        let argued = "// SAFETY: b has no preconditions.\n// Really.\nunsafe { b() }\n";
-        assert!(lines(silent_unsafe, "agent/sys/src/a.rs", argued).is_empty());
-        assert_eq!(lines(silent_unsafe, "core/src/a.rs", argued).len(), 1);
+        let uncommented = "fn a() {\n    unsafe { b() }\n}\n";
+        assert_eq!(lines(silent_unsafe, "core/src/a.rs", uncommented).len(), 1);
+        assert_eq!(lines(silent_unsafe, "agent/sys/src/a.rs", uncommented).len(), 1);
+        let commented = "// SAFETY: b has no preconditions.\n// Really.\nunsafe { b() }\n";
+        assert!(lines(silent_unsafe, "agent/sys/src/a.rs", commented).is_empty());
+        assert_eq!(lines(silent_unsafe, "core/src/a.rs", commented).len(), 1);
         assert_eq!(lines(silent_unsafe, "core/src/a.rs", "#![allow(unsafe_code)]\n").len(), 1);
         assert!(lines(silent_unsafe, "core/src/a.rs", "#![forbid(unsafe_code)]\n").is_empty());
     }
@@ -238,9 +252,9 @@ mod the_rules_can_fail {
     #[test]
     fn on_crate_roots() {
         assert_eq!(lines(crate_root_without_stand, "x/src/lib.rs", "pub mod a;\n").len(), 1);
-        let weaker = "#![deny(unsafe_code)]\n";
-        assert_eq!(lines(crate_root_without_stand, "x/src/lib.rs", weaker).len(), 1);
-        assert!(lines(crate_root_without_stand, "agent/sys/src/lib.rs", weaker).is_empty());
+        let deny_only = "#![deny(unsafe_code)]\n";
+        assert_eq!(lines(crate_root_without_stand, "x/src/lib.rs", deny_only).len(), 1);
+        assert!(lines(crate_root_without_stand, "agent/sys/src/lib.rs", deny_only).is_empty());
         assert!(lines(crate_root_without_stand, "x/src/other.rs", "").is_empty());
     }
 }

@@ -1,43 +1,43 @@
-//! Rules for shell scripts: they stop at the first error, say what they do, and can be run.
+//! Rules for shell scripts: they stop at the first error, state their purpose, and are executable.
 
 use crate::repo::{self, File, Finding};
 
 const FIRST_LINE: &str = "#!/usr/bin/env bash";
 const STRICT: &str = "set -euo pipefail";
 
-/// Whether a file is a bash script.
+/// Whether a file is a shell script to which these rules apply.
 fn is_script(file: &File) -> bool {
-    // It runs in jobs, whose images may lack bash.
+    // This script runs in jobs, whose images may lack bash.
     if file.name() == "sshd.sh" {
         return false;
     }
-    let first = file.text.lines().next().unwrap_or_default();
-    file.has_extension("sh") || first.starts_with("#!") && first.contains("sh")
+    let first_line = file.text.lines().next().unwrap_or_default();
+    file.has_extension("sh") || first_line.starts_with("#!") && first_line.contains("sh")
 }
 
-/// Whether a script is a library for others.
+/// Whether a script is a library that other scripts source.
 fn is_sourced(file: &File) -> bool {
     file.name() == "lib.sh" || file.path == "scripts/steps.sh"
 }
 
-/// Scripts that go on after an error, or do not say what they are for.
+/// Finds scripts that lack the shebang, strict mode, or a comment that states their purpose.
 fn lax_scripts(file: &File) -> Vec<Finding> {
     if !is_script(file) {
         return Vec::new();
     }
     let lines: Vec<&str> = file.text.lines().collect();
     let mut findings = Vec::new();
-    let sourced = is_sourced(file);
-    if !sourced && lines[0] != FIRST_LINE {
+    let is_library = is_sourced(file);
+    if !is_library && lines[0] != FIRST_LINE {
         findings.push(Finding::new(&file.path, 1, format!("the first line must be {FIRST_LINE}")));
     }
-    let commands = |line: &&&str| !line.is_empty() && !line.starts_with('#');
-    if lines.iter().find(commands) != Some(&STRICT) {
-        let what = format!("the first command must be {STRICT}");
-        findings.push(Finding::new(&file.path, 1, what));
+    let is_command = |line: &&&str| !line.is_empty() && !line.starts_with('#');
+    if lines.iter().find(is_command) != Some(&STRICT) {
+        let message = format!("the first command must be {STRICT}");
+        findings.push(Finding::new(&file.path, 1, message));
     }
-    let about = lines.get(1).is_some_and(|line| line.starts_with("# "));
-    if !about {
+    let has_purpose_comment = lines.get(1).is_some_and(|line| line.starts_with("# "));
+    if !has_purpose_comment {
         findings.push(Finding::new(&file.path, 2, "a comment must say what the script is for"));
     }
     findings
@@ -56,8 +56,9 @@ fn scripts_can_be_run() {
     use std::os::unix::fs::PermissionsExt;
     let mut findings = Vec::new();
     for script in repo::files().iter().filter(|file| is_script(file) && !is_sourced(file)) {
-        let data = std::fs::metadata(repo::root().join(&script.path)).expect("the file was read");
-        if data.permissions().mode() & 0o111 == 0 {
+        let metadata =
+            std::fs::metadata(repo::root().join(&script.path)).expect("the file was read");
+        if metadata.permissions().mode() & 0o111 == 0 {
             findings.push(Finding::new(&script.path, 1, "not executable: chmod +x"));
         }
     }
@@ -70,10 +71,10 @@ mod the_rules_can_fail {
 
     #[test]
     fn on_lax_scripts() {
-        let count = |text: &str| lax_scripts(&File::new("scripts/x", text)).len();
-        assert_eq!(count("#!/usr/bin/env bash\n# Does x.\n\nset -euo pipefail\nx\n"), 0);
-        assert_eq!(count("#!/usr/bin/env bash\n# Does x.\n\nx\nset -euo pipefail\n"), 1);
-        assert_eq!(count("#!/bin/sh\nset -eu\n"), 3, "first line, strictness, purpose");
-        assert_eq!(count("plain text\n"), 0);
+        let finding_count = |text: &str| lax_scripts(&File::new("scripts/x", text)).len();
+        assert_eq!(finding_count("#!/usr/bin/env bash\n# Does x.\n\nset -euo pipefail\nx\n"), 0);
+        assert_eq!(finding_count("#!/usr/bin/env bash\n# Does x.\n\nx\nset -euo pipefail\n"), 1);
+        assert_eq!(finding_count("#!/bin/sh\nset -eu\n"), 3, "first line, strictness, purpose");
+        assert_eq!(finding_count("plain text\n"), 0);
     }
 }

@@ -1,54 +1,55 @@
-//! Rules that hold for every text file: length, width, white space, and nothing private.
+//! Rules for all text files: length, width, white space, and no paths from a developer's machine.
 
 use crate::repo::{self, File, Finding};
 
-/// Lines of a source file; above 500 the question is whether it is still one idea.
+/// The most lines in a source file. Above 500, consider splitting it.
 const FILE_LINES_MAX: usize = 800;
-/// Columns of a line of code.
+/// The most columns in a line of code.
 const LINE_COLUMNS_MAX: usize = 100;
-/// Folders at the root of a file system that say where somebody's checkout lies.
+/// Top-level directories under which developers keep their checkouts.
 const PRIVATE_FOLDERS: [&str; 4] = ["home", "root", "work", "Users"];
 /// Accounts whose home directories may be named: those of the examples, and that of Azure's VMs.
 const EXAMPLE_PEOPLE: [&str; 4] = ["ann", "ben", "user", "azureuser"];
 
-/// Whether a file is code that people write: Rust, shell or TOML.
+/// Whether a file is handwritten code: Rust, shell, TOML, protobuf or Python.
 fn is_code(file: &File) -> bool {
-    let generated = file.name() == "Cargo.lock";
-    let written = ["rs", "sh", "toml", "proto", "py"].iter().any(|e| file.has_extension(e));
-    !generated && (written || file.text.starts_with("#!"))
+    let is_generated = file.name() == "Cargo.lock";
+    let has_code_extension =
+        ["rs", "sh", "toml", "proto", "py"].iter().any(|extension| file.has_extension(extension));
+    !is_generated && (has_code_extension || file.text.starts_with("#!"))
 }
 
-/// Files that are too long to be one idea.
+/// Finds code files with more than [`FILE_LINES_MAX`] lines.
 fn too_long(file: &File) -> Vec<Finding> {
-    let lines = file.text.lines().count();
-    if !is_code(file) || lines <= FILE_LINES_MAX {
+    let line_count = file.text.lines().count();
+    if !is_code(file) || line_count <= FILE_LINES_MAX {
         return Vec::new();
     }
-    let what = format!("{lines} lines, at most {FILE_LINES_MAX} are allowed");
-    vec![Finding::new(&file.path, lines, what)]
+    let message = format!("{line_count} lines, at most {FILE_LINES_MAX} are allowed");
+    vec![Finding::new(&file.path, line_count, message)]
 }
 
-/// Lines that are too wide. An address in a comment cannot be broken and may pass.
+/// Finds lines that are too wide. A line with a URL is exempt, because that cannot be wrapped.
 fn too_wide(file: &File) -> Vec<Finding> {
     if !file.has_extension("rs") && !file.text.starts_with("#!") {
         return Vec::new();
     }
     each_line(file, |line| {
         let columns = line.chars().count();
-        let wide = columns > LINE_COLUMNS_MAX && !line.contains("https://");
-        wide.then(|| format!("{columns} columns, at most {LINE_COLUMNS_MAX} are allowed"))
+        let is_too_wide = columns > LINE_COLUMNS_MAX && !line.contains("https://");
+        is_too_wide.then(|| format!("{columns} columns, at most {LINE_COLUMNS_MAX} are allowed"))
     })
 }
 
-/// White space that no reader sees and every diff shows.
+/// Finds trailing white space, carriage returns, tabs in Rust, and a missing final newline.
 fn stray_white_space(file: &File) -> Vec<Finding> {
     let mut findings = each_line(file, |line| {
-        let tab = file.has_extension("rs") && line.contains('\t');
+        let has_forbidden_tab = file.has_extension("rs") && line.contains('\t');
         let problem = if line.ends_with([' ', '\t']) {
             "white space at the end of the line"
         } else if line.contains('\r') {
             "a carriage return"
-        } else if tab {
+        } else if has_forbidden_tab {
             "a tab"
         } else {
             return None;
@@ -56,24 +57,25 @@ fn stray_white_space(file: &File) -> Vec<Finding> {
         Some(problem.to_string())
     });
     if !file.text.is_empty() && !file.text.ends_with('\n') {
-        let last = file.text.lines().count();
-        findings.push(Finding::new(&file.path, last, "no newline at the end of the file"));
+        let last_line = file.text.lines().count();
+        findings.push(Finding::new(&file.path, last_line, "no newline at the end of the file"));
     }
     findings
 }
 
-/// Absolute paths into somebody's own folders: nobody else has them.
+/// Finds absolute paths into a developer's own directories, which exist on no other machine.
 fn private_paths(file: &File) -> Vec<Finding> {
     each_line(file, |line| {
-        for folder in PRIVATE_FOLDERS {
-            let path = format!("/{folder}/");
-            for (at, _) in line.match_indices(&path) {
-                let before = line[..at].chars().next_back();
-                let inside_a_path =
-                    before.is_some_and(|c| c.is_alphanumeric() || "_.-}/".contains(c));
-                let of_example =
-                    EXAMPLE_PEOPLE.iter().any(|p| line[at + path.len()..].starts_with(p));
-                if !inside_a_path && !of_example {
+        for directory in PRIVATE_FOLDERS {
+            let path = format!("/{directory}/");
+            for (offset, _) in line.match_indices(&path) {
+                let previous_char = line[..offset].chars().next_back();
+                let is_inside_path =
+                    previous_char.is_some_and(|c| c.is_alphanumeric() || "_.-}/".contains(c));
+                let is_example = EXAMPLE_PEOPLE
+                    .iter()
+                    .any(|account| line[offset + path.len()..].starts_with(account));
+                if !is_inside_path && !is_example {
                     return Some(format!("{path} is a path of one machine"));
                 }
             }
@@ -82,14 +84,16 @@ fn private_paths(file: &File) -> Vec<Finding> {
     })
 }
 
-/// Findings of a check that looks at one line at a time.
+/// Runs a check on each line. The check returns a message for a line that violates its rule.
 fn each_line(file: &File, check: impl Fn(&str) -> Option<String>) -> Vec<Finding> {
-    let numbered = file.text.split('\n').enumerate();
-    let found = |(at, line)| check(line).map(|what| Finding::new(&file.path, at + 1, what));
-    numbered.filter_map(found).collect()
+    let indexed_lines = file.text.split('\n').enumerate();
+    let check_line = |(line_index, line)| {
+        check(line).map(|message| Finding::new(&file.path, line_index + 1, message))
+    };
+    indexed_lines.filter_map(check_line).collect()
 }
 
-/// The findings of a check over the whole repository.
+/// Runs a check on every file of the repository.
 fn everywhere(check: impl Fn(&File) -> Vec<Finding>) -> Vec<Finding> {
     repo::files().iter().flat_map(check).collect()
 }
@@ -120,7 +124,7 @@ fn no_path_of_one_machine() {
 mod the_rules_can_fail {
     use super::*;
 
-    /// Lines that a check complains about.
+    /// Runs a check on one file, and returns its findings as text.
     fn lines(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> Vec<String> {
         check(&File::new(path, text)).iter().map(ToString::to_string).collect()
     }
@@ -135,30 +139,35 @@ mod the_rules_can_fail {
 
     #[test]
     fn on_wide_lines() {
-        let wide = "é".repeat(101);
+        let wide_line = "é".repeat(101);
         assert!(lines(too_wide, "a.rs", &"é".repeat(100)).is_empty(), "columns, not bytes");
-        let found = lines(too_wide, "a.rs", &format!("fine\n{wide}\n"));
-        assert_eq!(found, ["a.rs:2: 101 columns, at most 100 are allowed"]);
-        assert!(lines(too_wide, "a.rs", &format!("// https://{wide}")).is_empty());
-        assert!(lines(too_wide, "a.md", &wide).is_empty());
+        let findings = lines(too_wide, "a.rs", &format!("fine\n{wide_line}\n"));
+        assert_eq!(findings, ["a.rs:2: 101 columns, at most 100 are allowed"]);
+        assert!(lines(too_wide, "a.rs", &format!("// https://{wide_line}")).is_empty());
+        assert!(lines(too_wide, "a.md", &wide_line).is_empty());
     }
 
     #[test]
     fn on_white_space() {
         assert!(lines(stray_white_space, "a.md", "fine\n\nfine\n").is_empty());
-        let found = lines(stray_white_space, "a.rs", "end \n\tx\nreturn\r\nlast");
-        assert_eq!(found.len(), 4, "{found:?}");
+        let findings = lines(stray_white_space, "a.rs", "end \n\tx\nreturn\r\nlast");
+        assert_eq!(findings.len(), 4, "{findings:?}");
         assert!(lines(stray_white_space, "Makefile", "\tx\n").is_empty());
     }
 
     #[test]
     fn on_private_paths() {
-        let at = |folder: &str| format!("see `/{folder}/me/x`\n");
-        for folder in PRIVATE_FOLDERS {
-            assert_eq!(lines(private_paths, "a.md", &at(folder)).len(), 1, "{folder}");
+        let line_with_path = |directory: &str| format!("see `/{directory}/me/x`\n");
+        for directory in PRIVATE_FOLDERS {
+            assert_eq!(
+                lines(private_paths, "a.md", &line_with_path(directory)).len(),
+                1,
+                "{directory}"
+            );
         }
-        for fine in ["/home/ann/x", "the/work/of", "$HOME/work/x", "/homes/", "${X}/root/"] {
-            assert!(lines(private_paths, "a.md", fine).is_empty(), "{fine}");
+        for allowed_path in ["/home/ann/x", "the/work/of", "$HOME/work/x", "/homes/", "${X}/root/"]
+        {
+            assert!(lines(private_paths, "a.md", allowed_path).is_empty(), "{allowed_path}");
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::crates::{is_product, without_tests};
 use crate::lexer::layers;
 use crate::repo::{self, File, Finding};
 
-/// Words that are never right in text for users, and what to write instead.
+/// Words that are never right in text for users, each with its replacement.
 const NEVER: [(&[&str], &str); 15] = [
     (&["anew"], "again"),
     (&["mend", "mends", "mended", "mending"], "fix, repair or recover"),
@@ -22,63 +22,74 @@ const NEVER: [(&[&str], &str); 15] = [
     (&["told"], "reported or sent"),
     (&["verb", "verbs"], "command"),
 ];
-/// Text that must keep its words: the table of terms itself, decisions as they were recorded, and
-/// the frozen keys of the replicated hash.
+/// Paths whose wording must not change: the table of terms itself, the ADRs, and the frozen keys of
+/// the replicated hash.
 const EXEMPT: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.
 const TEST_CRATES: [&str; 3] = ["sim/", "integration/", "fake-nvml/"];
 
-/// Banned words in one line of text. Back quotes mark names, and braces mark format arguments.
-fn banned_words(path: &str, line: usize, text: &str) -> Vec<Finding> {
+/// Finds banned words in one line of text. It skips names in backticks and format arguments in
+/// braces.
+fn banned_words(path: &str, line_number: usize, text: &str) -> Vec<Finding> {
     let prose: Vec<&str> = text.split(['`', '{', '}']).step_by(2).collect();
     let prose = prose.join(" # ").to_lowercase();
     // A single word is a key or a file name, which programs depend on.
     if !prose.trim().contains(' ') {
         return Vec::new();
     }
-    let is_part = |c: char| c.is_alphanumeric() || "_-/=".contains(c);
-    let occurs = |word: &&&str| {
-        let whole = |(at, _)| {
-            !prose[..at].ends_with(is_part) && !prose[at + word.len()..].starts_with(is_part)
+    let is_word_char = |c: char| c.is_alphanumeric() || "_-/=".contains(c);
+    let occurs_in_prose = |word: &&&str| {
+        let is_whole_word = |(start, _)| {
+            !prose[..start].ends_with(is_word_char)
+                && !prose[start + word.len()..].starts_with(is_word_char)
         };
-        prose.match_indices(**word).any(whole)
+        prose.match_indices(**word).any(is_whole_word)
     };
-    let finding = |(words, better): &(&[&str], &str)| {
-        let word = words.iter().find(occurs)?;
-        Some(Finding::new(path, line, format!("{word:?}: write {better}")))
+    let to_finding = |(words, replacement): &(&[&str], &str)| {
+        let word = words.iter().find(occurs_in_prose)?;
+        Some(Finding::new(path, line_number, format!("{word:?}: write {replacement}")))
     };
-    NEVER.iter().filter_map(finding).collect()
+    NEVER.iter().filter_map(to_finding).collect()
 }
 
-/// Banned words in the text that users read: pages, string literals, and the help in doc comments.
+/// Finds banned words in the text that users read: pages, string literals, and the doc comments
+/// that become help.
 fn in_file(file: &File) -> Vec<Finding> {
     let mut texts: Vec<(usize, String)> = Vec::new();
     if file.has_extension("md") {
-        texts.extend(crate::documents::prose(file).into_iter().map(|(at, text)| (at, text.into())));
-    } else if is_product(file) && !TEST_CRATES.iter().any(|name| file.path.starts_with(name)) {
-        let layers = layers(without_tests(file));
-        texts.extend(layers.strings);
+        texts.extend(
+            crate::documents::prose(file)
+                .into_iter()
+                .map(|(line_number, text)| (line_number, text.into())),
+        );
+    } else if is_product(file) && !TEST_CRATES.iter().any(|prefix| file.path.starts_with(prefix)) {
+        let source = layers(without_tests(file));
+        texts.extend(source.strings);
         if file.path.contains("/args/") {
-            texts.extend((1..).zip(layers.comments).filter(|(_, text)| text.starts_with("///")));
+            texts.extend((1..).zip(source.comments).filter(|(_, text)| text.starts_with("///")));
         }
     }
-    texts.iter().flat_map(|(line, text)| banned_words(&file.path, *line, text)).collect()
+    texts
+        .iter()
+        .flat_map(|(line_number, text)| banned_words(&file.path, *line_number, text))
+        .collect()
 }
 
 #[test]
 fn the_manual_help_and_messages_use_standard_terms() {
-    let checked = |file: &&File| !EXEMPT.iter().any(|path| file.path.starts_with(path));
-    let findings: Vec<Finding> = repo::files().iter().filter(checked).flat_map(in_file).collect();
+    let is_checked = |file: &&File| !EXEMPT.iter().any(|path| file.path.starts_with(path));
+    let findings: Vec<Finding> =
+        repo::files().iter().filter(is_checked).flat_map(in_file).collect();
     repo::assert_none("Use the standard term (STYLE.md):", &findings);
 }
 
 #[test]
 fn the_rule_can_fail() {
-    let count = |path: &str, text: &str| in_file(&File::new(path, text)).len();
-    assert_eq!(count("docs/a.md", "Mend the folder.\nWe recommend the `folder` key.\n"), 2);
+    let finding_count = |path: &str, text: &str| in_file(&File::new(path, text)).len();
+    assert_eq!(finding_count("docs/a.md", "Mend the folder.\nWe recommend the `folder` key.\n"), 2);
     let source = "// a folder\nlet folder = f(\"folder\", \"in {folder} only\", \"a folder\");\n";
-    assert_eq!(count("cli/src/a.rs", source), 1);
-    assert_eq!(count("cli/tests/a.rs", source), 0);
-    assert_eq!(count("cli/src/args/a.rs", "/// Start anew\n"), 1);
+    assert_eq!(finding_count("cli/src/a.rs", source), 1);
+    assert_eq!(finding_count("cli/tests/a.rs", source), 0);
+    assert_eq!(finding_count("cli/src/args/a.rs", "/// Start anew\n"), 1);
 }

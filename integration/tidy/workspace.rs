@@ -1,45 +1,55 @@
-//! Rules for the workspace: where packages come from, and that every crate obeys the shared lints.
+//! Rules for the workspace: packages come from crates.io, and every crate inherits the shared
+//! settings and lints.
 
 use crate::crates::manifests;
 use crate::repo::{self, File, Finding};
 
-/// Where every package of `Cargo.lock` comes from.
+/// The only allowed source of packages in `Cargo.lock`.
 const PUBLIC_REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
-/// Crates that do not inherit the lints and the facts of the workspace.
+/// Finds the settings that a crate does not inherit from the workspace: lints, edition, Rust
+/// version and license.
 fn stray_settings(manifest: &File) -> Vec<Finding> {
-    let wanted = [
+    let required_settings = [
         "[lints]\nworkspace = true\n",
         "edition.workspace = true\n",
         "rust-version.workspace = true\n",
         "license.workspace = true\n",
     ];
-    let missing = wanted.iter().filter(|part| !manifest.text.contains(**part));
-    missing.map(|part| Finding::new(&manifest.path, 1, format!("{part:?} is missing"))).collect()
+    let missing = required_settings.iter().filter(|setting| !manifest.text.contains(**setting));
+    missing
+        .map(|setting| Finding::new(&manifest.path, 1, format!("{setting:?} is missing")))
+        .collect()
 }
 
-/// Packages that come from elsewhere than the public registry.
-fn foreign_sources(lock: &File) -> Vec<Finding> {
+/// Finds packages in `Cargo.lock` that do not come from crates.io.
+fn foreign_sources(lock_file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (at, line) in lock.text.lines().enumerate() {
+    for (line_index, line) in lock_file.text.lines().enumerate() {
         let Some(source) = line.strip_prefix("source = ") else { continue };
         if source.trim_matches('"') != PUBLIC_REGISTRY {
-            findings.push(Finding::new(&lock.path, at + 1, format!("{source} is not crates.io")));
+            findings.push(Finding::new(
+                &lock_file.path,
+                line_index + 1,
+                format!("{source} is not crates.io"),
+            ));
         }
     }
     findings
 }
 
-/// Settings of cargo that point to a registry of one's own.
+/// Finds Cargo settings that point to a private registry.
 fn private_registries(file: &File) -> Vec<Finding> {
-    let numbered = file.text.lines().enumerate();
-    let names_one = |line: &str| {
+    let indexed_lines = file.text.lines().enumerate();
+    let names_registry = |line: &str| {
         ["[source", "[registr", "registry =", "registry=", "replace-with", "index ="]
             .iter()
-            .any(|mark| line.trim_start().contains(mark) && !line.trim_start().starts_with('#'))
+            .any(|marker| line.trim_start().contains(marker) && !line.trim_start().starts_with('#'))
     };
-    let found = numbered.filter(|(_, line)| names_one(line));
-    found.map(|(at, line)| Finding::new(&file.path, at + 1, line.trim())).collect()
+    let matching_lines = indexed_lines.filter(|(_, line)| names_registry(line));
+    matching_lines
+        .map(|(line_index, line)| Finding::new(&file.path, line_index + 1, line.trim()))
+        .collect()
 }
 
 #[test]
@@ -47,16 +57,16 @@ fn every_crate_inherits_the_shared_settings() {
     let remedy = "Inherit these from the workspace:";
     let findings: Vec<Finding> = manifests().flat_map(|(_, file)| stray_settings(file)).collect();
     repo::assert_none(remedy, &findings);
-    let workspace = &repo::get("Cargo.toml").text;
+    let workspace_manifest = &repo::get("Cargo.toml").text;
     for lint in ["unsafe_code = \"deny\"", "unwrap_used = \"deny\"", "missing_docs = \"warn\""] {
-        assert!(workspace.contains(lint), "Cargo.toml has lost the lint {lint}");
+        assert!(workspace_manifest.contains(lint), "Cargo.toml has lost the lint {lint}");
     }
 }
 
 #[test]
 fn packages_come_from_the_public_registry() {
-    let settings = repo::files().iter().filter(|file| file.has_extension("toml"));
-    let mut findings: Vec<Finding> = settings.flat_map(private_registries).collect();
+    let toml_files = repo::files().iter().filter(|file| file.has_extension("toml"));
+    let mut findings: Vec<Finding> = toml_files.flat_map(private_registries).collect();
     findings.extend(foreign_sources(repo::get("Cargo.lock")));
     repo::assert_none("Anyone must be able to build this from crates.io:", &findings);
 }
@@ -65,7 +75,7 @@ fn packages_come_from_the_public_registry() {
 mod the_rules_can_fail {
     use super::*;
 
-    /// Number of findings of a check on a manifest.
+    /// The number of findings of a check on one file.
     fn count(check: fn(&File) -> Vec<Finding>, path: &str, text: &str) -> usize {
         check(&File::new(path, text)).len()
     }
@@ -78,8 +88,8 @@ mod the_rules_can_fail {
 
     #[test]
     fn on_private_registries() {
-        let lock = format!("source = \"{PUBLIC_REGISTRY}\"\nsource = \"git+https://x\"\n");
-        assert_eq!(count(foreign_sources, "Cargo.lock", &lock), 1);
+        let lock_file = format!("source = \"{PUBLIC_REGISTRY}\"\nsource = \"git+https://x\"\n");
+        assert_eq!(count(foreign_sources, "Cargo.lock", &lock_file), 1);
         let config = "[source.crates-io]\nreplace-with = \"mine\"\n[registries.mine]\n";
         assert_eq!(count(private_registries, ".cargo/config.toml", config), 3);
         assert_eq!(count(private_registries, "Cargo.toml", "clap = \"4\"\n"), 0);
