@@ -9,47 +9,49 @@ use yard_present::view::cluster::highest_level;
 use yard_present::view::old_agents;
 use yard_proto::v1;
 
-/// Raises the feature level to `wanted`, or to the highest that all coordinators support.
+/// Raises the feature level to `requested_level`, or else to the highest level that all
+/// coordinators support.
 pub(super) async fn raise_level(
     session: &Session,
-    wanted: Option<u32>,
-    yes: bool,
+    requested_level: Option<u32>,
+    skip_confirmation: bool,
 ) -> Result<(), Failure> {
     let status = session.client.status(v1::StatusRequest::default()).await?;
-    let nodes = super::nodes::all(&session.client, "").await?;
-    for old in old_agents::findings(&nodes, &status.version) {
-        say(&format!("warning: {}\n    fix: {}", old.problem, old.fix));
+    let all_pools = "";
+    let nodes = super::nodes::all(&session.client, all_pools).await?;
+    for finding in old_agents::findings(&nodes, &status.version) {
+        say(&format!("warning: {}\n    fix: {}", finding.problem, finding.fix));
     }
     let current = status.feature_level;
     let highest = highest_level(&status);
-    let steps = steps(current, highest, wanted);
-    let target = *steps.end();
-    if !steps.is_empty() {
+    let levels = steps(current, highest, requested_level);
+    let target = *levels.end();
+    if !levels.is_empty() {
         let question = format!(
             "At feature level {target}, coordinators cannot be rolled back to an earlier version. \
              Raise the level?"
         );
-        confirm(&question, yes)?;
+        confirm(&question, skip_confirmation)?;
     }
-    let first = *steps.start();
-    for level in steps {
+    let first_level = *levels.start();
+    for level in levels {
         let request = v1::RaiseFeatureLevelRequest { level, ..Default::default() };
-        let raised = session.client.raise_level(request).await;
-        if raised.is_err() && level > first {
+        let result = session.client.raise_level(request).await;
+        if result.is_err() && level > first_level {
             say(&format!("the cluster reached feature level {}; run this again", level - 1));
         }
-        raised?;
+        result?;
     }
     say(&format!("the cluster is at feature level {}", target.max(current)));
     Ok(())
 }
 
-/// The levels to request, one after the other. A level that is not supported is requested alone, so
-/// that the leader explains why and nothing changes.
-fn steps(current: u32, highest: u32, wanted: Option<u32>) -> RangeInclusive<u32> {
-    let next = current.saturating_add(1);
-    let target = wanted.unwrap_or(highest.max(next));
-    if target > highest { target..=target } else { next..=target }
+/// The levels to request, in order. An unsupported level is requested without the levels below it,
+/// so that the leader rejects it with an explanation and nothing changes.
+fn steps(current: u32, highest: u32, requested_level: Option<u32>) -> RangeInclusive<u32> {
+    let next_level = current.saturating_add(1);
+    let target = requested_level.unwrap_or(highest.max(next_level));
+    if target > highest { target..=target } else { next_level..=target }
 }
 
 #[cfg(test)]
@@ -58,6 +60,7 @@ mod tests {
 
     #[test]
     fn all_supported_levels_are_raised_and_none_for_an_unsupported_one() {
+        // Arguments: the current level, the highest supported level, the requested level.
         assert_eq!(steps(0, 12, None), 1..=12);
         assert_eq!(steps(3, 12, Some(9)), 4..=9);
         assert_eq!(steps(3, 12, Some(99)), 99..=99);

@@ -1,4 +1,4 @@
-//! Warns about the volumes and jobs that still use a secret or a volume that was removed.
+//! Warns about volumes and jobs that still refer to a removed secret or volume.
 
 use crate::failure::Failure;
 use crate::output::say;
@@ -7,18 +7,19 @@ use yard_present::view;
 use yard_proto::v1;
 use yard_proto::v1::get_references_request::Target;
 
-/// Prints the warnings. A failure is a warning too, because the removal has succeeded.
+/// Prints a warning for the remaining uses of `target`. A failed lookup is only a warning too,
+/// because the removal has already succeeded.
 pub(super) async fn warn(session: &Session, workspace: &str, target: Target) {
-    let (removed, restore) = match &target {
+    let (description, restore_command) = match &target {
         Target::Secret(name) => (format!("secret {name}"), format!("yard secret set {name}")),
         Target::Volume(name) => (format!("volume {name}"), format!("yard mount create {name} ...")),
     };
-    let restore = format!("{restore} --workspace {workspace}");
+    let restore_command = format!("{restore_command} --workspace {workspace}");
     let request = v1::GetReferencesRequest { workspace: workspace.into(), target: Some(target) };
     let warnings = match session.client.references(request).await {
-        Ok(found) => view::references::warnings(&removed, &restore, &found),
+        Ok(references) => view::references::warnings(&description, &restore_command, &references),
         Err(error) => {
-            vec![format!("cannot check what uses {removed}: {}", Failure::from(error).message)]
+            vec![format!("cannot check what uses {description}: {}", Failure::from(error).message)]
         }
     };
     warnings.iter().for_each(|warning| say(&format!("warning: {warning}")));

@@ -1,4 +1,4 @@
-//! `rm`: jobs that have ended go, with all that the cluster keeps of them.
+//! `yard rm`: removes finished jobs, with the logs and outputs that the cluster stores for them.
 
 use crate::args::JobsArgs;
 use crate::failure::{Failure, exit};
@@ -12,86 +12,98 @@ use yard_present::view::state::has_ended;
 use yard_proto::v1;
 use yard_sdk::select::{SelectedJob, resolve};
 
-/// A job that is to go.
+/// A job that is about to be removed.
 #[derive(Debug, Default)]
 struct Candidate {
     id: u64,
     name: String,
-    /// Outputs that the cluster keeps.
+    /// The names of the outputs that the cluster stores. They are deleted with the job.
     kept: Vec<String>,
-    /// Where it wrote what is its user's.
+    /// The paths outside the cluster's storage that the job could write to. They are not deleted.
     elsewhere: Vec<String>,
 }
 
 impl Candidate {
-    fn new(job: &v1::Job, spec: &str) -> Candidate {
-        // What cannot be read is of a later version, and goes all the same.
-        let Ok(spec) = JobSpec::from_json(spec) else {
+    fn new(job: &v1::Job, spec_json: &str) -> Candidate {
+        // A spec that cannot be parsed comes from a later version. The job is still removed.
+        let Ok(spec) = JobSpec::from_json(spec_json) else {
             return Candidate { id: job.id, name: job.name.clone(), ..Candidate::default() };
         };
-        let mut kept = Vec::new();
-        let mut elsewhere = Vec::new();
+        let mut stored_outputs = Vec::new();
+        let mut external_paths = Vec::new();
         for (name, output) in &spec.outputs.0 {
             match output {
-                Output::Default | Output::Workdir(_) => kept.push(name.to_string()),
-                Output::Under { under, .. } => elsewhere.push(under.to_string()),
-                Output::Path(path) => elsewhere.push(path.to_string()),
+                Output::Default | Output::Workdir(_) => stored_outputs.push(name.to_string()),
+                Output::Under { under, .. } => external_paths.push(under.to_string()),
+                Output::Path(path) => external_paths.push(path.to_string()),
             }
         }
-        elsewhere.extend(spec.logs.dir.as_ref().map(|dir| dir.to_string()));
-        elsewhere.extend(spec.batch.as_ref().map(|batch| batch.output.to_string()));
-        let volumes = spec.mounts.iter().filter(|mount| !mount.read_only);
-        elsewhere.extend(volumes.map(|mount| mount.path.to_string()));
-        elsewhere.sort();
-        elsewhere.dedup();
-        Candidate { id: job.id, name: job.name.clone(), kept, elsewhere }
+        external_paths.extend(spec.logs.dir.as_ref().map(|dir| dir.to_string()));
+        external_paths.extend(spec.batch.as_ref().map(|batch| batch.output.to_string()));
+        let writable_mounts = spec.mounts.iter().filter(|mount| !mount.read_only);
+        external_paths.extend(writable_mounts.map(|mount| mount.path.to_string()));
+        external_paths.sort();
+        external_paths.dedup();
+        Candidate {
+            id: job.id,
+            name: job.name.clone(),
+            kept: stored_outputs,
+            elsewhere: external_paths,
+        }
     }
 }
 
-/// What is asked before they go; none: nothing of value is among them.
+/// The question to confirm before `jobs` are removed; `None` if they are few and have no stored
+/// outputs.
 fn question(jobs: &[Candidate]) -> Option<String> {
     let with_outputs: Vec<&Candidate> = jobs.iter().filter(|job| !job.kept.is_empty()).collect();
     match (jobs, with_outputs.as_slice()) {
         (_, []) if jobs.len() <= ASK_ABOVE => None,
         (_, []) => Some(format!("remove {} jobs with their logs?", jobs.len())),
-        ([one], _) => {
-            let Candidate { id, name, kept, .. } = one;
-            Some(format!("remove job {id} ({name}) and its outputs: {}?", kept.join(", ")))
+        ([job], _) => {
+            let Candidate { id, name, kept: stored_outputs, .. } = job;
+            Some(format!(
+                "remove job {id} ({name}) and its outputs: {}?",
+                stored_outputs.join(", ")
+            ))
         }
-        (_, [one]) => {
+        (_, [job]) => {
             let count = jobs.len();
-            let id = one.id;
-            let kept = one.kept.join(", ");
-            Some(format!("remove {count} jobs, including job {id} and its outputs: {kept}?"))
+            let id = job.id;
+            let outputs = job.kept.join(", ");
+            Some(format!("remove {count} jobs, including job {id} and its outputs: {outputs}?"))
         }
-        (_, some) => {
+        _ => {
             let count = jobs.len();
-            let some = some.len();
-            Some(format!("remove {count} jobs, including the outputs of {some} of them?"))
+            let output_job_count = with_outputs.len();
+            Some(format!(
+                "remove {count} jobs, including the outputs of {output_job_count} of them?"
+            ))
         }
     }
 }
 
-/// Removes jobs. What goes wrong with one that was named alone is the failure of the command.
+/// Runs `yard rm`. If several jobs are selected, an error for one of them is printed, and the
+/// others are still removed.
 pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure> {
-    let chosen = resolve(session, &args.jobs).await?;
-    let is_many = chosen.len() > 1;
+    let selected_jobs = resolve(session, &args.jobs).await?;
+    let has_several_jobs = selected_jobs.len() > 1;
     let mut jobs = Vec::new();
-    let mut code = 0;
+    let mut exit_code = 0;
     let mut report_failure = |failure: Failure, id: &dyn std::fmt::Display| {
-        // Nobody would answer for the rest either.
-        if !is_many || failure.exit == exit::UNREACHABLE {
+        // If no coordinator is reachable, the remaining jobs would fail too.
+        if !has_several_jobs || failure.exit == exit::UNREACHABLE {
             return Err(failure);
         }
-        let hint = if failure.hint.is_empty() { "" } else { "; " };
-        say(&format!("{id}: {}{hint}{}", failure.message, failure.hint));
-        code = failure.exit;
+        let separator = if failure.hint.is_empty() { "" } else { "; " };
+        say(&format!("{id}: {}{separator}{}", failure.message, failure.hint));
+        exit_code = failure.exit;
         Ok(())
     };
-    for one in &chosen {
-        match candidate(session, one).await {
+    for selected in &selected_jobs {
+        match candidate(session, selected).await {
             Ok(job) => jobs.push(job),
-            Err(failure) => report_failure(failure, one)?,
+            Err(failure) => report_failure(failure, selected)?,
         }
     }
     if let Some(question) = question(&jobs) {
@@ -100,17 +112,18 @@ pub(crate) async fn rm(session: &Session, args: &JobsArgs) -> Result<u8, Failure
     for job in &jobs {
         let request = v1::RemoveJobRequest { job_id: job.id, ..v1::RemoveJobRequest::default() };
         match session.client.remove_job(request).await {
-            Ok(answer) => report_removal(job, &answer),
+            Ok(response) => report_removal(job, &response),
             Err(error) => report_failure(error.into(), &job.id)?,
         }
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
-async fn candidate(session: &Session, one: &SelectedJob) -> Result<Candidate, Failure> {
-    let job_id = one.whole("rm")?;
-    let answer = session.client.job(v1::GetJobRequest { job_id }).await?;
-    let job = answer.job.unwrap_or_default();
+/// Fetches a selected job, and checks that it has finished.
+async fn candidate(session: &Session, selected: &SelectedJob) -> Result<Candidate, Failure> {
+    let job_id = selected.whole("rm")?;
+    let response = session.client.job(v1::GetJobRequest { job_id }).await?;
+    let job = response.job.unwrap_or_default();
     if !has_ended(&job) {
         let message = format!("job {job_id} is {}", text::job_state(job.state));
         return Err(Failure::new(
@@ -119,28 +132,28 @@ async fn candidate(session: &Session, one: &SelectedJob) -> Result<Candidate, Fa
             format!("cancel it first: yard cancel {job_id}"),
         ));
     }
-    if answer.search.is_some_and(|search| search.has_best) {
+    if response.search.is_some_and(|search| search.has_best) {
         say(&format!(
             "note: a search that extends job {job_id} also loses the files of its trials"
         ));
     }
-    Ok(Candidate::new(&job, &answer.spec))
+    Ok(Candidate::new(&job, &response.spec))
 }
 
-fn report_removal(job: &Candidate, answer: &v1::RemoveJobResponse) {
+fn report_removal(job: &Candidate, response: &v1::RemoveJobResponse) {
     say(&format!("{}: removed", job.id));
-    if !answer.missing_nodes.is_empty() {
-        let nodes = answer.missing_nodes.join(", ");
+    if !response.missing_nodes.is_empty() {
+        let nodes = response.missing_nodes.join(", ");
         say(&format!(
             "{}: its logs remain on {nodes} until they expire (logs.keep): {}",
-            job.id, answer.problem
+            job.id, response.problem
         ));
-    } else if !answer.problem.is_empty() {
-        say(&format!("{}: {}", job.id, answer.problem));
+    } else if !response.problem.is_empty() {
+        say(&format!("{}: {}", job.id, response.problem));
     }
     if !job.elsewhere.is_empty() {
-        let places = job.elsewhere.join(", ");
-        say(&format!("{}: the files that it wrote to {places} are not deleted", job.id));
+        let paths = job.elsewhere.join(", ");
+        say(&format!("{}: the files that it wrote to {paths} are not deleted", job.id));
     }
 }
 
@@ -155,20 +168,24 @@ mod tests {
 
     #[test]
     fn what_is_of_value_is_asked_for() {
-        let plain = |id| job(id, "command: x");
-        let left = |id| job(id, "command: x\noutputs: [log, model]");
-        let asked = |jobs: &[Candidate]| question(jobs).unwrap_or_default();
-        assert_eq!(asked(&[plain(1), plain(2)]), "");
-        assert_eq!(asked(&[left(1)]), "remove job 1 (a) and its outputs: log, model?");
+        let without_outputs = |id| job(id, "command: x");
+        let with_outputs = |id| job(id, "command: x\noutputs: [log, model]");
+        let question_for = |jobs: &[Candidate]| question(jobs).unwrap_or_default();
+        assert_eq!(question_for(&[without_outputs(1), without_outputs(2)]), "");
         assert_eq!(
-            asked(&[plain(1), left(2)]),
+            question_for(&[with_outputs(1)]),
+            "remove job 1 (a) and its outputs: log, model?"
+        );
+        assert_eq!(
+            question_for(&[without_outputs(1), with_outputs(2)]),
             "remove 2 jobs, including job 2 and its outputs: log, model?"
         );
         assert!(
-            asked(&[left(1), left(2)]).starts_with("remove 2 jobs, including the outputs of 2")
+            question_for(&[with_outputs(1), with_outputs(2)])
+                .starts_with("remove 2 jobs, including the outputs of 2")
         );
-        let many: Vec<Candidate> = (0..=ASK_ABOVE as u64).map(plain).collect();
-        assert_eq!(asked(&many), "remove 11 jobs with their logs?");
+        let many_jobs: Vec<Candidate> = (0..=ASK_ABOVE as u64).map(without_outputs).collect();
+        assert_eq!(question_for(&many_jobs), "remove 11 jobs with their logs?");
     }
 
     #[test]

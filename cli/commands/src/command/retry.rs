@@ -7,6 +7,7 @@ use crate::session::Session;
 use yard_present::view::submission;
 use yard_sdk::retry::{self, Retried, Retry};
 
+/// Runs `yard retry`, and prints each job that it submits.
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Failure> {
     let request = Retry {
         job: args.job.clone(),
@@ -15,11 +16,11 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         code: args.code.clone(),
         trials: args.trials,
     };
-    let mut printed = Ok(());
-    let print = |new: Retried| {
-        say(&new.summary);
-        printed = session.show(&submission::retried(&new.response, new.of));
+    let mut print_outcome = Ok(());
+    let on_retried = |retried: Retried| {
+        say(&retried.summary);
+        print_outcome = session.show(&submission::retried(&retried.response, retried.of));
     };
-    retry::retry(session, &request, print).await?;
-    printed.map(|()| 0)
+    retry::retry(session, &request, on_retried).await?;
+    print_outcome.map(|()| 0)
 }

@@ -1,9 +1,9 @@
-//! `run`: submit, show the phases, then the output of the ranks, and end as the job ends.
+//! `yard run`: submits a job, shows its phases and its logs, and exits with the job's exit code.
 //!
-//! Phases are told on standard error, the end of every attempt among them. Ctrl-C asks whether to
-//! detach, cancel, or go on; a client that dies leaves the job alone, and so does a coordinator
-//! that does not answer: it is waited for. Of an array, one line tells how far it is, and its table
-//! ends it.
+//! Phases, including the end of every attempt, are printed on standard error. Ctrl-C asks whether
+//! to detach, cancel the job, or keep watching. The job keeps running if this process dies. While
+//! no coordinator is reachable, the command waits for one. For an array, the command shows a
+//! progress line instead of logs, and a table of results at the end.
 
 use super::download;
 use super::inspect::print_results;
@@ -30,105 +30,114 @@ use yard_sdk::follow::{QUIET, SAVING, watch};
 use yard_sdk::inspect::warnings;
 use yard_sdk::submit::send;
 
-/// How long the output of an attempt that has ended may take to come before its end is told: its
-/// node may be away.
+/// How long to wait for the remaining logs of a finished attempt before its end is reported. Its
+/// node may be unreachable.
 const OUTPUT_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a job may take to start before it counts as one that waits.
+/// How long a job may wait for its placement before a note says that its files were not copied.
 const START_PATIENCE: Duration = Duration::from_secs(2);
-/// How long its nodes may prepare before it is told what they do, and how often after that.
+/// How long a job may be `Preparing` before its current prepare step is shown.
 const STEP_PATIENCE: Duration = Duration::from_secs(3);
+/// The time between updates of the prepare step, or of the reason for a wait in a managed pool.
 const STEP_AGAIN: Duration = Duration::from_secs(5);
-/// Pause before coordinators are asked again of which none answered.
+/// The pause before a retry when no coordinator is reachable.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long a reader of the output may take that is asked something else.
+/// How long to wait for queued logs to be written before the Ctrl-C prompt is shown.
 const READER_PATIENCE: Duration = Duration::from_secs(1);
-/// How long the notes of an image may take to come from a node that is busy.
+/// How long to wait for the image notes of a failed job. Its node may be busy.
 const NOTES_PATIENCE: Duration = Duration::from_secs(8);
-/// Tasks of an array whose table is shown at the end.
+/// The most tasks that an array may have for its table of results to be printed.
 const ROWS_MAX: u32 = 200;
 
-/// Runs a job.
+/// Submits a job, follows it until it finishes, and downloads its outputs if `--fetch` is given.
 pub(crate) async fn run(
     session: &Session,
     args: &RunArgs,
     prepared: &PreparedJob,
 ) -> Result<u8, Failure> {
-    if let Some(to) = &args.fetch {
-        download::check_fetch(prepared, to)?;
+    if let Some(fetch_directory) = &args.fetch {
+        download::check_fetch(prepared, fetch_directory)?;
     }
-    let answer = send(session, prepared, args.submit.strict).await?;
-    let mut running = Running::new(session, answer.job_id, answer.applied_index)?;
-    // What travels is as it was.
+    let response = send(session, prepared, args.submit.strict).await?;
+    let mut follower = Running::new(session, response.job_id, response.applied_index)?;
+    // Uploaded code is a snapshot. Only a job without it runs the files as they are at its start.
     if prepared.code.is_none() {
         let directory = prepared.spec.workdir.as_ref().map(|path| path.as_str());
-        running.directory = directory.unwrap_or(&prepared.submit_dir).to_string();
+        follower.directory = directory.unwrap_or(&prepared.submit_dir).to_string();
     }
-    running.printer.say(&format!("job {} ({}) is submitted", answer.job_id, prepared.spec.name()));
-    match running.follow().await {
-        Ok(code) => {
-            // The explanation of a failure has included them.
-            if code == 0 {
-                for warning in warnings(session, answer.job_id, &prepared.spec).await {
-                    running.printer.say_once(&format!("warning: {warning}"));
+    follower.printer.say(&format!(
+        "job {} ({}) is submitted",
+        response.job_id,
+        prepared.spec.name()
+    ));
+    match follower.follow().await {
+        Ok(job_exit_code) => {
+            // For a failed job, the explanation has already included the warnings.
+            if job_exit_code == 0 {
+                for warning in warnings(session, response.job_id, &prepared.spec).await {
+                    follower.printer.say_once(&format!("warning: {warning}"));
                 }
             }
-            running.close().await?;
-            super::output_report::warn(session, answer.job_id).await?;
-            let Some(to) = &args.fetch else { return Ok(code) };
-            let best = if prepared.spec.search.is_some() { ":best" } else { "" };
-            let fetched =
-                download::fetch(session, &format!("{}{best}", answer.job_id), to, args.per_node)
-                    .await?;
-            Ok(if code == 0 { fetched } else { code })
+            follower.close().await?;
+            super::output_report::warn(session, response.job_id).await?;
+            let Some(fetch_directory) = &args.fetch else { return Ok(job_exit_code) };
+            let selector_suffix = if prepared.spec.search.is_some() { ":best" } else { "" };
+            let fetch_exit_code = download::fetch(
+                session,
+                &format!("{}{selector_suffix}", response.job_id),
+                fetch_directory,
+                args.per_node,
+            )
+            .await?;
+            Ok(if job_exit_code == 0 { fetch_exit_code } else { job_exit_code })
         }
         Err(Stop::Detached) => Ok(0),
         Err(Stop::Failed(failure)) => {
-            // What came before it is told before it is.
-            running.close().await?;
+            // Write the queued logs first, so that the error is printed after them.
+            follower.close().await?;
             Err(failure)
         }
     }
 }
 
-/// A job that is followed.
+/// Follows a submitted job, and prints its phases and logs.
 struct Running<'a> {
     session: &'a Session,
     job: u64,
     watch: Watch,
-    /// What was told last, so that nothing is told twice.
+    /// The phase that was printed last, so that it is not printed twice.
     last_phase: String,
-    /// Arrays have too much output to show it.
+    /// Whether the job is an array. Arrays have too many logs to show.
     is_array: bool,
-    /// The output of the present attempt.
+    /// The open log stream of the current attempt.
     logs: Option<Logs>,
-    /// The attempt whose place was told last.
+    /// The last attempt whose placement was printed; 0 before the first.
     placed: u32,
-    /// The attempt whose output was opened last.
+    /// The last attempt whose logs were opened or skipped; 0 before the first.
     opened: u32,
-    /// The ranks whose output that is; empty: all.
+    /// The ranks of that attempt whose logs are shown; empty means all ranks.
     ranks: Vec<u32>,
-    /// Whether all of that output came.
+    /// Whether the logs of those ranks were received to their end.
     complete: bool,
-    /// Whether it had the notes on its image, which stand in for errors where a rank writes none.
+    /// Whether those logs included the [`image_notes`], so that they need not be fetched.
     has_notes: bool,
-    /// Whether it was told that no coordinator answers.
+    /// Whether the user was notified that no coordinator is reachable, and none has answered since.
     is_lost: bool,
-    /// Where its ranks start.
+    /// The working directory of a job without uploaded code; empty for other jobs.
     directory: String,
-    /// When it should have started; none: nothing more is to be said of that.
+    /// When to note that a waiting job's files were not copied; `None` once that time has passed.
     start_due: Option<Instant>,
-    /// When it is asked next what its nodes prepare; none: they do not.
+    /// When to show the current prepare step next; `None` unless the job is `Preparing`.
     step_due: Option<Instant>,
-    /// When to ask again what it waits for in a managed pool; none: it waits for nothing there.
+    /// When to refresh the reason why the job waits in a managed pool; `None` if it does not.
     pool_due: Option<Instant>,
-    /// When its end should have been heard, as its output has ended; none: nothing is to be said.
+    /// When to note that outputs are being saved. Set when the logs end, until the attempt ends.
     end_due: Option<Instant>,
     progress: LiveProgress,
     printer: Printer,
     interrupts: Signal,
 }
 
-/// The lines in which a node speaks of an image.
+/// The lines of a chunk in which the node describes how it runs the job's container image.
 fn notes(chunk: &v1::LogChunk) -> Vec<String> {
     if chunk.stream() != v1::LogStream::Stderr {
         return Vec::new();
@@ -137,17 +146,27 @@ fn notes(chunk: &v1::LogChunk) -> Vec<String> {
     lines.map(|line| text::harmless(&String::from_utf8_lossy(line))).collect()
 }
 
-/// What came first.
+/// An input of the loop in [`JobFollower::follow`].
 enum RunEvent {
+    /// An item of the job's watch stream; `None` if the stream has ended.
     Item(Option<WatchItem>),
+    /// An item of the log stream; `None` if the stream has ended.
     Output(Option<LogItem>),
+    /// The user pressed Ctrl-C.
     Interrupt,
 }
 
-/// Why a job is followed no longer, although it may go on.
+/// Whether a log stream was read to its end when it is closed.
+#[derive(Clone, Copy)]
+enum LogsEnd {
+    Complete,
+    Incomplete,
+}
+
+/// Why the command stops following a job that may still be running.
 enum Stop {
     Failed(Failure),
-    /// The user wants it so.
+    /// The user detached from the job.
     Detached,
 }
 
@@ -158,11 +177,11 @@ impl<E: Into<Failure>> From<E> for Stop {
 }
 
 impl<'a> Running<'a> {
-    fn new(session: &'a Session, job: u64, index: u64) -> Result<Running<'a>, Failure> {
+    fn new(session: &'a Session, job_id: u64, applied_index: u64) -> Result<Running<'a>, Failure> {
         Ok(Running {
             session,
-            job,
-            watch: watch(session, job, index),
+            job: job_id,
+            watch: watch(session, job_id, applied_index),
             last_phase: String::new(),
             is_array: false,
             logs: None,
@@ -183,35 +202,37 @@ impl<'a> Running<'a> {
         })
     }
 
+    /// Follows the job until it finishes, and returns the command's exit code.
     async fn follow(&mut self) -> Result<u8, Stop> {
         self.refresh().await?;
-        // It has ended once its watch says so: what happened before is told by then, too.
-        let mut ended = None;
-        while ended.is_none() {
+        // Only the watch stream decides that the job has finished, so that all earlier events have
+        // been printed by then.
+        let mut finished_job = None;
+        while finished_job.is_none() {
             match self.next().await? {
                 RunEvent::Item(Some(WatchItem::Event(event))) => {
-                    ended = self.handle_event(&event).await?
+                    finished_job = self.handle_event(&event).await?
                 }
                 RunEvent::Item(Some(WatchItem::Progress(_))) => {}
-                // Events were lost: look anew, and watch from there.
+                // Events were lost: fetch the job again, and watch from that index.
                 RunEvent::Item(Some(WatchItem::Compacted { .. }) | None) => {
-                    let (job, index) = self.refresh().await?;
-                    self.watch = watch(self.session, self.job, index);
-                    ended = Some(job).filter(has_ended);
+                    let (job, applied_index) = self.refresh().await?;
+                    self.watch = watch(self.session, self.job, applied_index);
+                    finished_job = Some(job).filter(has_ended);
                 }
                 RunEvent::Output(Some(item)) => self.output(&item),
                 RunEvent::Output(None) => {
-                    self.end_output(true);
+                    self.end_output(LogsEnd::Complete);
                     self.end_due = Some(Instant::now() + QUIET);
                 }
                 RunEvent::Interrupt => self.ask().await?,
             }
         }
-        let job = ended.unwrap_or_default();
+        let job = finished_job.unwrap_or_default();
         let mut interrupts = interrupts()?;
         tokio::select! {
-            rest = self.rest(&job) => rest?,
-            // Nothing is left to detach from or to cancel.
+            result = self.rest(&job) => result?,
+            // The job has finished, so Ctrl-C only skips the remaining logs.
             _ = interrupts.recv() => {
                 self.complete = false;
                 say(&format!("note: for the remaining logs: yard logs {}", self.job));
@@ -236,8 +257,9 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// The code of a job that succeeded, and whose output did not arrive whole. People have seen
-    /// what is missing; a file that is used without a look must not pass for whole.
+    /// Returns the exit code for a job that succeeded, but whose logs are incomplete. On a terminal
+    /// the user has seen the gaps, and a closed pipe needs no more logs. Otherwise this prints an
+    /// error, so that a script does not mistake a partial file for a complete one.
     fn incomplete(&mut self) -> u8 {
         if io::stdout().is_terminal() || self.printer.is_closed(Pipe::Out) {
             return 0;
@@ -251,20 +273,21 @@ impl<'a> Running<'a> {
         exit::INCOMPLETE
     }
 
-    /// Tells an event; the job, if it was its end.
+    /// Prints an event, and refreshes the job. Returns the job if this event finished it.
     async fn handle_event(&mut self, event: &v1::Event) -> Result<Option<v1::Job>, Stop> {
         match &event.what {
             Some(What::Granted(granted)) => self.place(granted.attempt, &granted.nodes),
-            // Its table tells of each task of an array.
+            // For an array, the table of results reports on each task instead.
             Some(What::AttemptEnded(ended)) if !self.is_array => {
                 self.end_due = None;
                 if ended.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::Cancelled) {
                     self.pass_if_unstarted(ended.attempt).await?;
                 }
-                // A short one may have ended before it was seen to run. Its output comes first.
+                // A short attempt may end before it was seen running. Print its logs before its
+                // end.
                 self.open(ended.attempt).await?;
-                if let Ok(drained) = timeout(OUTPUT_PATIENCE, self.drain()).await {
-                    drained?;
+                if let Ok(drain_result) = timeout(OUTPUT_PATIENCE, self.drain()).await {
+                    drain_result?;
                 }
                 let cause = ended.cause.as_ref().map_or(String::new(), text::cause);
                 self.printer.say(&format!("attempt {} ended: {cause}", ended.attempt));
@@ -272,69 +295,72 @@ impl<'a> Running<'a> {
             _ => {}
         }
         let (job, _) = self.refresh().await?;
-        let moved = match &event.what {
-            Some(What::Job(moved)) => v1::Job { state: moved.state, ..v1::Job::default() },
+        let job_at_event = match &event.what {
+            Some(What::Job(transition)) => {
+                v1::Job { state: transition.state, ..v1::Job::default() }
+            }
             _ => v1::Job::default(),
         };
-        Ok(Some(job).filter(|job| has_ended(&moved) && has_ended(job)))
+        Ok(Some(job).filter(|job| has_ended(&job_at_event) && has_ended(job)))
     }
 
+    /// Waits for the next event. Meanwhile, handles the timers and reconnects to a coordinator.
     async fn next(&mut self) -> Result<RunEvent, Stop> {
         loop {
-            let start_due = self.start_due;
-            let step_due = self.step_due;
-            let end_due = self.end_due;
-            let refresh_due = self.progress.due.or(self.pool_due);
-            let output = async {
+            let live_files_note_at = self.start_due;
+            let step_report_at = self.step_due;
+            let saving_note_at = self.end_due;
+            let refresh_at = self.progress.due.or(self.pool_due);
+            let next_log_item = async {
                 match &mut self.logs {
                     Some(logs) => {
-                        // Whoever reads it may take as long as it likes.
+                        // Backpressure: fetch more logs only once the write queue has space.
                         self.printer.ready().await?;
                         Ok::<_, Failure>(logs.next().await)
                     }
                     None => std::future::pending().await,
                 }
             };
-            let lost = tokio::select! {
+            let connection_error = tokio::select! {
                 item = self.watch.next() => match item {
                     Err(error) if is_lost(&error) => error,
                     item => return Ok(self.answered(RunEvent::Item(item?))),
                 },
-                item = output => match item? {
+                item = next_log_item => match item? {
                     Ok(item) => return Ok(self.answered(RunEvent::Output(item))),
                     Err(error) if is_lost(&error) => error,
                     Err(error) => {
-                        // The job goes on without its output; `yard logs` can be tried again.
+                        // The job is not affected, and `yard logs` can be tried later.
                         self.printer.say(&format!("note: cannot show the logs: {error}"));
-                        self.end_output(false);
+                        self.end_output(LogsEnd::Incomplete);
                         continue;
                     }
                 },
                 _ = self.interrupts.recv() => return Ok(RunEvent::Interrupt),
-                () = passed(start_due) => {
+                () = passed(live_files_note_at) => {
                     self.note_live_files();
                     continue;
                 }
-                () = passed(step_due) => {
+                () = passed(step_report_at) => {
                     self.report_step().await?;
                     continue;
                 }
-                () = passed(refresh_due) => {
+                () = passed(refresh_at) => {
                     self.refresh().await?;
                     continue;
                 }
-                () = passed(end_due) => {
+                () = passed(saving_note_at) => {
                     self.end_due = None;
                     self.printer.say(&format!("note: {SAVING}"));
                     continue;
                 }
             };
-            // Both go on where they broke.
-            self.await_coordinator(&lost).await?;
+            // Both streams resume at the position where they broke.
+            self.await_coordinator(&connection_error).await?;
         }
     }
 
-    /// Says of a job that has to wait that nothing was copied for it: files may change until then.
+    /// Notes that the files of a waiting job were not copied, so edits before its start affect it.
     fn note_live_files(&mut self) {
         self.start_due = None;
         if self.placed == 0 && self.opened == 0 && !self.directory.is_empty() {
@@ -345,21 +371,22 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Says which step of preparing takes its time, such as packages that are installed.
+    /// Shows the prepare step that is in progress, such as the installation of packages.
     async fn report_step(&mut self) -> Result<(), Stop> {
         self.step_due = Some(Instant::now() + STEP_AGAIN);
         let request = v1::ExplainRequest { job_id: self.job, task_index: None };
-        let answer = self.retry_call(async |at| Ok(at.client.explain(request).await?)).await?;
+        let response =
+            self.retry_call(async |session| Ok(session.client.explain(request).await?)).await?;
         let progress =
-            answer.explanation.as_ref().and_then(|explanation| explanation.progress.as_ref());
-        if let Some(one) = progress.and_then(|progress| progress.preparing.first()) {
-            let text = view::explain::step(one, answer.now.unwrap_or_default());
-            self.printer.show_progress(&text, &one.step);
+            response.explanation.as_ref().and_then(|explanation| explanation.progress.as_ref());
+        if let Some(preparing) = progress.and_then(|progress| progress.preparing.first()) {
+            let text = view::explain::step(preparing, response.now.unwrap_or_default());
+            self.printer.show_progress(&text, &preparing.step);
         }
         Ok(())
     }
 
-    /// Asks until a coordinator answers: the job goes on without one.
+    /// Repeats `call` until a coordinator answers. The job keeps running meanwhile.
     async fn retry_call<T>(
         &mut self,
         call: impl AsyncFn(&Session) -> Result<T, Failure>,
@@ -369,17 +396,17 @@ impl<'a> Running<'a> {
                 Err(failure) if failure.exit == exit::UNREACHABLE => {
                     self.await_coordinator(&failure.message).await?;
                 }
-                answer => return Ok(self.answered(answer?)),
+                result => return Ok(self.answered(result?)),
             }
         }
     }
 
-    /// Says that no coordinator answers, and waits a moment.
-    async fn await_coordinator(&mut self, why: &dyn std::fmt::Display) -> Result<(), Stop> {
+    /// Notes, once per outage, that no coordinator is reachable, and pauses before the next retry.
+    async fn await_coordinator(&mut self, reason: &dyn std::fmt::Display) -> Result<(), Stop> {
         if !std::mem::replace(&mut self.is_lost, true) {
-            let job = self.job;
+            let job_id = self.job;
             self.printer.say(&format!(
-                "note: {why}\nnote: job {job} is not affected; waiting for a coordinator; \
+                "note: {reason}\nnote: job {job_id} is not affected; waiting for a coordinator; \
                  Ctrl-C detaches"
             ));
         }
@@ -389,22 +416,23 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// A coordinator has answered with this.
-    fn answered<T>(&mut self, answer: T) -> T {
+    /// Records that a coordinator has answered, notes the end of an outage, and returns `value`.
+    fn answered<T>(&mut self, value: T) -> T {
         if std::mem::take(&mut self.is_lost) {
             self.printer.say("note: reconnected to a coordinator");
         }
-        answer
+        value
     }
 
-    /// The job as it is, and at which index; tells its phase, and opens the output of a new
-    /// attempt.
+    /// Fetches the job, prints its phase if it changed, and opens the logs of a new attempt.
+    /// Returns the job, and the Raft log index at which it was read.
     async fn refresh(&mut self) -> Result<(v1::Job, u64), Stop> {
         let job_id = self.job;
         let request = v1::GetJobRequest { job_id };
-        let mut answer = self.retry_call(async |at| Ok(at.client.job(request).await?)).await?;
-        self.progress.show(self.session, &mut self.printer, &mut answer).await;
-        let job = answer.job.unwrap_or_default();
+        let mut response =
+            self.retry_call(async |session| Ok(session.client.job(request).await?)).await?;
+        self.progress.show(self.session, &mut self.printer, &mut response).await;
+        let job = response.job.unwrap_or_default();
         self.is_array = job.is_array;
         let phase = view::job::summary(&job);
         if phase != self.last_phase && !has_ended(&job) && self.progress.summary.is_none() {
@@ -419,61 +447,67 @@ impl<'a> Running<'a> {
         self.pool_due = job.pool_wait.as_ref().map(|_| Instant::now() + STEP_AGAIN);
         // An array's progress line counts its tasks.
         if let Some(wait) = job.pool_wait.as_ref().filter(|_| !self.is_array) {
-            let text = view::pool_wait::cause(wait, answer.now.unwrap_or_default().cluster_ms);
+            let text = view::pool_wait::cause(wait, response.now.unwrap_or_default().cluster_ms);
             self.printer
                 .show_progress(&text, &format!("{} {} {}", wait.pool, wait.kind, wait.error));
         }
-        let prepares = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
-        let next = || Instant::now() + STEP_PATIENCE;
-        self.step_due = (prepares && !self.is_array).then(|| self.step_due.unwrap_or_else(next));
-        let runs = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
-        if runs {
+        let is_preparing = v1::JobState::try_from(job.state) == Ok(v1::JobState::Preparing);
+        let first_report_at = || Instant::now() + STEP_PATIENCE;
+        self.step_due =
+            (is_preparing && !self.is_array).then(|| self.step_due.unwrap_or_else(first_report_at));
+        let is_running = v1::JobState::try_from(job.state) == Ok(v1::JobState::Running);
+        if is_running {
             self.open(job.attempt).await?;
         }
-        Ok((job, answer.applied_index))
+        Ok((job, response.applied_index))
     }
 
-    /// Opens the output of an attempt, unless it or a later one was opened before.
+    /// Opens the logs of an attempt, unless those of this or a later attempt were opened before.
     async fn open(&mut self, attempt: u32) -> Result<(), Stop> {
         if self.is_array || attempt <= self.opened {
             return Ok(());
         }
-        self.end_output(false);
+        self.end_output(LogsEnd::Incomplete);
         self.opened = attempt;
         let job_id = self.job;
-        // A submit that was tried twice is answered after its job may have been placed.
+        // If the submit was retried, the watch may have started after the placement event.
         if attempt > self.placed
-            && let Some(last) = self.last_attempt(attempt).await?
+            && let Some(last_attempt) = self.last_attempt(attempt).await?
         {
-            let nodes: Vec<String> = last.shares.iter().map(|s| s.node.clone()).collect();
+            let nodes: Vec<String> =
+                last_attempt.shares.iter().map(|assignment| assignment.node.clone()).collect();
             self.place(attempt, &nodes);
         }
-        let relevant = self.retry_call(async |at| relevant_ranks(at, job_id, None).await).await?;
-        relevant.note.iter().for_each(|note| self.printer.say(note));
-        self.ranks = relevant.ranks;
+        let selection =
+            self.retry_call(async |session| relevant_ranks(session, job_id, None).await).await?;
+        selection.note.iter().for_each(|note| self.printer.say(note));
+        self.ranks = selection.ranks;
         self.follow_ranks(self.ranks.clone());
         Ok(())
     }
 
-    /// Wants no output of an attempt whose ranks never started: its node may know nothing of it.
+    /// Skips the logs of an attempt whose ranks never started: its node may have no record of it.
     async fn pass_if_unstarted(&mut self, attempt: u32) -> Result<(), Stop> {
-        // Whoever remembers the grant would remember a start.
-        let is_unstarted = |it: v1::Attempt| it.granted.is_some() && it.started.is_none();
+        // A missing start time is conclusive only in a record that still has the placement time.
+        let is_unstarted =
+            |record: v1::Attempt| record.granted.is_some() && record.started.is_none();
         if attempt > self.opened && self.last_attempt(attempt).await?.is_some_and(is_unstarted) {
             self.opened = attempt;
         }
         Ok(())
     }
 
-    /// The last attempt, if it has this number.
+    /// Fetches the job's last attempt; `None` unless it has this number.
     async fn last_attempt(&mut self, number: u32) -> Result<Option<v1::Attempt>, Stop> {
         let page = Some(v1::Page { size: 1, ..v1::Page::default() });
         let request = v1::AttemptsRequest { job_id: self.job, page, ..Default::default() };
-        let ask = async |at: &Session| Ok(at.client.attempts(request.clone()).await?.attempts);
-        Ok(self.retry_call(ask).await?.into_iter().next().filter(|last| last.attempt == number))
+        let list_attempts =
+            async |session: &Session| Ok(session.client.attempts(request.clone()).await?.attempts);
+        let attempts = self.retry_call(list_attempts).await?;
+        Ok(attempts.into_iter().next().filter(|last| last.attempt == number))
     }
 
-    /// Tells where an attempt is, once.
+    /// Prints the nodes of an attempt, once.
     fn place(&mut self, attempt: u32, nodes: &[String]) {
         if attempt > self.placed && !self.is_array {
             self.placed = attempt;
@@ -492,9 +526,9 @@ impl<'a> Running<'a> {
         self.logs = Some(self.session.client.logs(request).on_wait(crate::session::on_stream_wait));
     }
 
-    fn end_output(&mut self, complete: bool) {
+    fn end_output(&mut self, end: LogsEnd) {
         self.logs = None;
-        self.complete = complete;
+        self.complete = matches!(end, LogsEnd::Complete);
         self.printer.end();
     }
 
@@ -502,21 +536,22 @@ impl<'a> Running<'a> {
         self.has_notes |= matches!(item, LogItem::Chunk(chunk) if !notes(chunk).is_empty());
         self.printer.print(item);
         if self.printer.is_closed(Pipe::Out) {
-            // Nobody reads any more; the exit code still counts.
+            // The reader of standard output has exited. Keep following the job for its exit code.
             self.logs = None;
         }
     }
 
-    /// What is left of the output of a job that has ended.
+    /// Prints the remaining logs of a finished job.
     async fn rest(&mut self, job: &v1::Job) -> Result<(), Stop> {
-        // Where events were lost, its last attempt may not have been seen at all.
+        // If events were lost, the logs of the last attempt may not have been opened yet.
         self.open(job.attempt).await?;
         self.drain().await?;
-        // Of a large gang, whoever failed first has not been heard yet.
+        // Only some ranks of a large gang are shown, so the rank that failed first may be missing.
         if exit_code(job) != 0 && !self.ranks.is_empty() {
             let job_id = self.job;
-            let failed = self.retry_call(async |at| first_failed(at, job_id, None).await).await?;
-            if let Some(rank) = failed.filter(|rank| !self.ranks.contains(rank)) {
+            let first_failed_rank =
+                self.retry_call(async |session| first_failed(session, job_id, None).await).await?;
+            if let Some(rank) = first_failed_rank.filter(|rank| !self.ranks.contains(rank)) {
                 self.printer.say(&format!("note: logs of rank {rank}, which failed first:"));
                 self.ranks.push(rank);
                 self.follow_ranks(vec![rank]);
@@ -524,13 +559,14 @@ impl<'a> Running<'a> {
             }
         }
         if exit_code(job) != 0 && !job.image_digests.is_empty() && !self.has_notes {
-            // The end of the job is told in any case.
+            // The job's result is printed even if the notes do not arrive.
             let _ = timeout(NOTES_PATIENCE, self.report_image()).await;
         }
         Ok(())
     }
 
-    /// Says what is other in its image, such as where ranks start: that explains most failures.
+    /// Prints the image notes from the prepare log. They list what is different inside the image,
+    /// such as the working directory, which explains most failures.
     async fn report_image(&mut self) {
         let job_id = self.job;
         let attempt = self.opened;
@@ -538,25 +574,25 @@ impl<'a> Running<'a> {
         let mut logs = self.session.client.logs(request);
         while let Ok(Some(item)) = logs.next().await {
             let LogItem::Chunk(chunk) = item else { continue };
-            let notes = notes(&chunk);
-            notes.iter().for_each(|note| self.printer.say(note));
-            if !notes.is_empty() {
+            let lines = notes(&chunk);
+            lines.iter().for_each(|line| self.printer.say(line));
+            if !lines.is_empty() {
                 return;
             }
         }
     }
 
-    /// Prints what is open to its end.
+    /// Prints the open log stream to its end.
     async fn drain(&mut self) -> Result<(), Stop> {
         while let Some(logs) = &mut self.logs {
             self.printer.ready().await?;
             match logs.next().await {
                 Ok(Some(item)) => self.output(&item),
-                Ok(None) => self.end_output(true),
+                Ok(None) => self.end_output(LogsEnd::Complete),
                 Err(error) if is_lost(&error) => self.await_coordinator(&error).await?,
                 Err(ClientError::Refused(refusal)) => {
                     self.printer.say(&format!("note: cannot show the logs: {refusal}"));
-                    self.end_output(false);
+                    self.end_output(LogsEnd::Incomplete);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -564,7 +600,7 @@ impl<'a> Running<'a> {
         Ok(())
     }
 
-    /// The results of an array.
+    /// Prints the table of an array's results, or only a note if it has too many tasks.
     async fn table(&mut self, job: &v1::Job) -> Result<(), Stop> {
         let job_id = self.job;
         if job.task_count > ROWS_MAX {
@@ -574,57 +610,62 @@ impl<'a> Running<'a> {
             return Ok(());
         }
         self.printer.flush().await?;
-        self.retry_call(async |at| print_results(at, job_id, &Default::default()).await).await
+        self.retry_call(async |session| print_results(session, job_id, &Default::default()).await)
+            .await
     }
 
+    /// Prints why the job did not succeed, as `yard why` does.
     async fn explain(&mut self) -> Result<(), Stop> {
         let request = v1::ExplainRequest { job_id: self.job, task_index: None };
-        let mut answer = self.retry_call(async |at| Ok(at.client.explain(request).await?)).await?;
-        yard_sdk::hints::add(self.session, &mut answer).await;
-        // Its last lines stand above already, among all others.
+        let mut response =
+            self.retry_call(async |session| Ok(session.client.explain(request).await?)).await?;
+        yard_sdk::hints::add(self.session, &mut response).await;
+        // Do not repeat the last lines of standard error if they were printed with the logs.
         let failure =
-            answer.explanation.as_mut().and_then(|explanation| explanation.failure.as_mut());
+            response.explanation.as_mut().and_then(|explanation| explanation.failure.as_mut());
         if let Some(failure) = failure.filter(|failure| self.has_shown(failure)) {
             failure.stderr_tail = Default::default();
         }
-        // Of an array one task is explained, which is not named yet.
+        // For an array, the explanation is about one task, so it needs the heading that names it.
         let text = if self.is_array {
-            view::explain::render(&answer)
+            view::explain::render(&response)
         } else {
-            view::explain::details(&answer)
+            view::explain::details(&response)
         };
         self.printer.say(text.trim_end());
         Ok(())
     }
 
-    /// Whether the output of the rank that failed was shown to its end.
+    /// Whether the logs of the rank that failed were shown to their end.
     fn has_shown(&self, failure: &v1::FailureReport) -> bool {
-        let shown = |rank: u32| self.ranks.is_empty() || self.ranks.contains(&rank);
-        self.complete && failure.attempt == self.opened && shown(failure.rank.unwrap_or(0))
+        let is_shown = |rank: u32| self.ranks.is_empty() || self.ranks.contains(&rank);
+        self.complete && failure.attempt == self.opened && is_shown(failure.rank.unwrap_or(0))
     }
 
-    /// Asks what Ctrl-C is to mean.
+    /// Handles Ctrl-C: asks whether to detach, cancel the job, or keep watching. Without a
+    /// terminal, detaches.
     async fn ask(&mut self) -> Result<(), Stop> {
         if !io::stdin().is_terminal() {
             return Err(self.detach());
         }
-        // Whoever does not read on is asked all the same.
+        // Show the prompt even if the reader of standard output is blocked.
         let _ = timeout(READER_PATIENCE, self.printer.flush()).await;
         say("\n[d]etach, [c]ancel the job, or keep watching?");
-        let answer = tokio::task::spawn_blocking(|| {
+        let read_answer = tokio::task::spawn_blocking(|| {
             let mut line = String::new();
             io::stdin().lock().read_line(&mut line).map(|_| line)
         });
-        // A second Ctrl-C is an answer too.
+        // A second Ctrl-C detaches.
         let answer = tokio::select! {
-            answer = answer => answer.map_err(|error| Failure::local(&error, ""))?,
-            _ = self.interrupts.recv() => Ok("d".into()),
-        };
+        result = read_answer => result.map_err(|error| Failure::local(&error, ""))?,
+                    _ = self.interrupts.recv() => Ok("d".into()),
+                };
         match answer.unwrap_or_default().trim() {
             "d" | "detach" => Err(self.detach()),
             "c" | "cancel" => {
                 let request = v1::CancelRequest { job_id: self.job, ..Default::default() };
-                self.retry_call(async |at| Ok(at.client.cancel(request.clone()).await?)).await?;
+                self.retry_call(async |session| Ok(session.client.cancel(request.clone()).await?))
+                    .await?;
                 Ok(())
             }
             _ => Ok(()),
@@ -636,27 +677,27 @@ impl<'a> Running<'a> {
         Stop::Detached
     }
 
-    /// Waits until all is written.
+    /// Waits until all queued logs and messages are written.
     async fn close(&mut self) -> Result<(), Failure> {
         self.printer.end();
         self.printer.flush().await
     }
 }
 
-/// Whether a call found no coordinator, of which the job knows nothing.
+/// Whether a call failed because it reached no coordinator. That does not affect the job.
 fn is_lost(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable(_) | ClientError::TimedOut(_))
 }
 
-/// Every Ctrl-C from now on, also one that comes while something else is awaited.
+/// Listens for Ctrl-C from now on. A signal that arrives during another await is not lost.
 pub(super) fn interrupts() -> Result<Signal, Failure> {
     signal(SignalKind::interrupt()).map_err(|error| Failure::local(&error, ""))
 }
 
-/// Waits for a moment, if there is one to wait for.
-async fn passed(due: Option<Instant>) {
-    match due {
-        Some(due) => sleep_until(due).await,
+/// Sleeps until `deadline`, or forever if there is none.
+async fn passed(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

@@ -18,16 +18,16 @@ use yard_proto::v1::{self, MachineState};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for the autoscaler to choose the machines that it removes.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a pool may be too large without removing a machine before `--wait` gives up. The
+/// How long a pool may be too large without removing a machine before `--wait` fails. The
 /// autoscaler pauses while a leader is elected.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fixes the size of a managed pool.
+/// Sets both the minimum and the maximum size of a managed pool to the requested count.
 pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Failure> {
     let name = &args.pool;
     let count = args.count;
     let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-    let Some(old) = pool.settings.clone() else {
+    let Some(old_settings) = pool.settings.clone() else {
         return Err(Failure::new(
             exit::REFUSED,
             format!("cannot scale pool {name}: it has no provider"),
@@ -37,18 +37,27 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
             ),
         ));
     };
-    let before = removable(session, name, &pool, count).await?;
-    let running = provisioning::running(args.running).into();
-    let settings = v1::Provisioning { min: count, max: count, running, ..old.clone() };
-    configure(session, name, &settings, 0).await?;
+    let candidates = removable(session, name, &pool, count).await?;
+    let running_policy = provisioning::running(args.running).into();
+    let settings = v1::Provisioning {
+        min: count,
+        max: count,
+        running: running_policy,
+        ..old_settings.clone()
+    };
+    let initial_count = 0;
+    configure(session, name, &settings, initial_count).await?;
     // A pool that already had a fixed size has no range to return to.
-    let (min, max) =
-        if old.min < old.max { (old.min, old.max.to_string()) } else { (0, "COUNT".into()) };
+    let (min, max) = if old_settings.min < old_settings.max {
+        (old_settings.min, old_settings.max.to_string())
+    } else {
+        (0, "COUNT".into())
+    };
     say(&format!(
         "pool {name} is now {}; to autoscale again: yard pool set {name} --min {min} --max {max}",
         managed_pool::size(&settings)
     ));
-    report_removals(session, name, &settings, &before).await?;
+    report_removals(session, name, &settings, &candidates).await?;
     if args.wait.wait {
         return await_size(session, args, &pool).await;
     }
@@ -63,7 +72,7 @@ pub(super) fn staying(pool: &v1::ManagedPool) -> u32 {
     managed_pool::count(pool, |state| !vm::is_leaving(state))
 }
 
-/// The machines whose jobs a new maximum can affect; none if the pool is within it.
+/// The machines whose jobs a new maximum can affect; empty if the pool is within that maximum.
 pub(super) async fn removable(
     session: &Session,
     name: &str,
@@ -71,13 +80,16 @@ pub(super) async fn removable(
     max: u32,
 ) -> Result<Vec<v1::Machine>, Failure> {
     // The jobs of a draining machine are already being stopped, unless they were left to finish.
-    let waits = pool.settings.as_ref().is_some_and(|it| it.running() == v1::RunningJobs::Wait);
-    let is_open = |state| !vm::is_leaving(state) || (waits && state == MachineState::Draining);
-    if managed_pool::count(pool, is_open) <= max {
+    let lets_jobs_finish =
+        pool.settings.as_ref().is_some_and(|settings| settings.running() == v1::RunningJobs::Wait);
+    let is_candidate =
+        |state| !vm::is_leaving(state) || (lets_jobs_finish && state == MachineState::Draining);
+    if managed_pool::count(pool, is_candidate) <= max {
         return Ok(Vec::new());
     }
-    let mut machines = list(&session.client, name, false).await?.rows;
-    machines.retain(|machine| is_open(machine.state()));
+    let include_deleted = false;
+    let mut machines = list(&session.client, name, include_deleted).await?.rows;
+    machines.retain(|machine| is_candidate(machine.state()));
     Ok(machines)
 }
 
@@ -85,65 +97,82 @@ pub(super) async fn removable(
 pub(super) async fn list(
     client: &Client,
     pool: &str,
-    deleted: bool,
+    include_deleted: bool,
 ) -> Result<yard_sdk::pages::Rows<v1::Machine>, Failure> {
     all_pages(|page| async move {
-        let request = v1::ListMachinesRequest { page: Some(page), pool: pool.into(), deleted };
-        let answer = client.machines(request).await?;
-        Ok((answer.machines, answer.page))
+        let request = v1::ListMachinesRequest {
+            page: Some(page),
+            pool: pool.into(),
+            deleted: include_deleted,
+        };
+        let response = client.machines(request).await?;
+        Ok((response.machines, response.page))
     })
     .await
 }
 
-/// Prints how many machines a lower maximum removes, and what happens to their jobs. `before` has
-/// the machines from before the change, since a stopped job leaves its machine quickly.
+/// Prints how many machines a lower maximum removes, and what happens to their jobs.
+/// `machines_before` must be listed before the change, since a stopped job leaves its machine
+/// quickly.
 pub(super) async fn report_removals(
     session: &Session,
     pool: &str,
     settings: &v1::Provisioning,
-    before: &[v1::Machine],
+    machines_before: &[v1::Machine],
 ) -> Result<(), Failure> {
-    if before.is_empty() {
+    if machines_before.is_empty() {
         return Ok(());
     }
     let deadline = Instant::now() + CHOICE_TIMEOUT;
-    let (after, is_decided) = loop {
-        let after = list(&session.client, pool, false).await?.rows;
-        let staying = after.iter().filter(|it| !vm::is_leaving(it.state())).count();
-        let is_decided = staying <= settings.max as usize;
-        if is_decided || Instant::now() >= deadline {
-            break (after, is_decided);
+    let include_deleted = false;
+    let (machines_after, is_within_max) = loop {
+        let machines = list(&session.client, pool, include_deleted).await?.rows;
+        let staying_count =
+            machines.iter().filter(|machine| !vm::is_leaving(machine.state())).count();
+        let is_within_max = staying_count <= settings.max as usize;
+        if is_within_max || Instant::now() >= deadline {
+            break (machines, is_within_max);
         }
         sleep(POLL_INTERVAL / 5).await;
     };
-    let removed = removed(before, &after);
-    if !removed.is_empty() {
-        let jobs: BTreeSet<u64> = removed.iter().flat_map(|it| &it.job_ids).copied().collect();
-        let fate = fate(&jobs.into_iter().collect::<Vec<_>>(), settings.running());
-        say(&format!("removing {}; {fate}", text::count(removed.len() as u64, "machine")));
+    let removed_machines = removed(machines_before, &machines_after);
+    if !removed_machines.is_empty() {
+        let job_ids: BTreeSet<u64> =
+            removed_machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
+        let effect = fate(&job_ids.into_iter().collect::<Vec<_>>(), settings.running());
+        say(&format!(
+            "removing {}; {effect}",
+            text::count(removed_machines.len() as u64, "machine")
+        ));
     }
-    if !is_decided {
+    if !is_within_max {
         say(&format!("note: the pool is still above its maximum; see `yard pool show {pool}`"));
     }
     Ok(())
 }
 
-/// The machines of `before` that the resize removes.
-fn removed<'a>(before: &'a [v1::Machine], after: &[v1::Machine]) -> Vec<&'a v1::Machine> {
-    let after: BTreeMap<&str, &v1::Machine> = after.iter().map(|it| (&*it.name, it)).collect();
-    let is_removed = |old: &&v1::Machine| match after.get(&*old.name) {
-        Some(now) => vm::is_leaving(now.state()) && now.reason() == v1::MachineReason::Resized,
+/// The machines in `machines_before` that the resize removes.
+fn removed<'a>(
+    machines_before: &'a [v1::Machine],
+    machines_after: &[v1::Machine],
+) -> Vec<&'a v1::Machine> {
+    let current_by_name: BTreeMap<&str, &v1::Machine> =
+        machines_after.iter().map(|machine| (&*machine.name, machine)).collect();
+    let is_removed = |old: &&v1::Machine| match current_by_name.get(&*old.name) {
+        Some(current) => {
+            vm::is_leaving(current.state()) && current.reason() == v1::MachineReason::Resized
+        }
         None => !vm::is_leaving(old.state()),
     };
-    before.iter().filter(is_removed).collect()
+    machines_before.iter().filter(is_removed).collect()
 }
 
-/// What happens to the jobs of machines that are removed.
-pub(super) fn fate(jobs: &[u64], running: v1::RunningJobs) -> String {
-    if jobs.is_empty() {
+/// Describes what happens to the jobs on machines that are being removed.
+pub(super) fn fate(job_ids: &[u64], running_policy: v1::RunningJobs) -> String {
+    if job_ids.is_empty() {
         return "no job is affected".into();
     }
-    let what = match running {
+    let effect = match running_policy {
         v1::RunningJobs::Requeue | v1::RunningJobs::Unspecified => {
             "will get a checkpoint request, and be stopped and requeued"
         }
@@ -153,96 +182,109 @@ pub(super) fn fate(jobs: &[u64], running: v1::RunningJobs) -> String {
              machines"
         }
     };
-    format!("{} {what}", vm::jobs(jobs))
+    format!("{} {effect}", vm::jobs(job_ids))
 }
 
 /// Waits until the pool has exactly the requested machines, and all of them accept jobs.
 async fn await_size(
     session: &Session,
     args: &ScaleArgs,
-    before: &v1::ManagedPool,
+    pool_before: &v1::ManagedPool,
 ) -> Result<(), Failure> {
     let name = &args.pool;
     let count = args.count;
     let mut progress = Progress::new(&args.wait);
-    let mut errors = before.errors.clone();
-    let mut unstuck = Instant::now();
+    let mut known_errors = pool_before.errors.clone();
+    let mut last_progress_at = Instant::now();
     loop {
         let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-        for error in pool.errors.iter().filter(|it| !errors.iter().any(|old| is_same(old, it))) {
+        let is_known =
+            |error: &v1::MachineError| known_errors.iter().any(|known| is_same(known, error));
+        for error in pool.errors.iter().filter(|error| !is_known(error)) {
             say(&format!("warning: {}", managed_pool::error(error)));
         }
-        errors.clone_from(&pool.errors);
+        known_errors.clone_from(&pool.errors);
         let is_ready = |state| matches!(state, MachineState::Idle | MachineState::Busy);
-        let all = managed_pool::count(&pool, |_| true);
-        if (managed_pool::count(&pool, is_ready), all) == (count, count) {
+        let machine_count = managed_pool::count(&pool, |_| true);
+        let ready_count = managed_pool::count(&pool, is_ready);
+        if ready_count == count && machine_count == count {
             say(&format!("pool {name} has {}", text::count(count.into(), "machine")));
             return Ok(());
         }
-        let refused = |(problem, fix): (String, String)| Failure::new(exit::REFUSED, problem, fix);
+        let to_failure =
+            |(problem, fix): (String, String)| Failure::new(exit::REFUSED, problem, fix);
         if let Some(obstacle) = dead_end(name, &pool, count) {
-            return Err(refused(obstacle));
+            return Err(to_failure(obstacle));
         }
-        if all <= count || staying(&pool) < all {
-            unstuck = Instant::now();
-        } else if unstuck.elapsed() >= STUCK_TIMEOUT {
-            return Err(refused(pool.stuck.iter().find_map(vm::kept).unwrap_or_else(|| {
-                let problem = format!("pool {name} keeps {all} of its machines");
+        // The pool is stuck if it is too large, and none of its machines is being removed.
+        if machine_count <= count || staying(&pool) < machine_count {
+            last_progress_at = Instant::now();
+        } else if last_progress_at.elapsed() >= STUCK_TIMEOUT {
+            return Err(to_failure(pool.stuck.iter().find_map(vm::kept).unwrap_or_else(|| {
+                let problem = format!("pool {name} keeps {machine_count} of its machines");
                 (problem, "a file server's node is never removed; see `yard fileserver ls`".into())
             })));
         }
         let note = managed_pool::no_provider(&pool).map(|(problem, _)| format!("; {problem}"));
-        let retrying = pool.stuck.iter().find_map(|it| it.retrying.as_ref());
-        let note = note.or_else(|| Some(format!("; retrying: {}", vm::provider_error(retrying?))));
-        let machines = managed_pool::machines(&pool) + &note.unwrap_or_default();
-        progress.pause(format!("pool {name}: {machines}")).await?;
+        let retried_error = pool.stuck.iter().find_map(|machine| machine.retrying.as_ref());
+        let note =
+            note.or_else(|| Some(format!("; retrying: {}", vm::provider_error(retried_error?))));
+        let summary = managed_pool::machines(&pool) + &note.unwrap_or_default();
+        progress.pause(format!("pool {name}: {summary}")).await?;
     }
 }
 
-/// Whether two entries are one occurrence. Its boot log is added later.
+/// Whether two entries describe the same error. The boot log is ignored: it is added later.
 fn is_same(a: &v1::MachineError, b: &v1::MachineError) -> bool {
     (&a.machine, a.wall_ms, a.reason) == (&b.machine, b.wall_ms, b.reason)
 }
 
-/// Why the pool will not reach `count` machines unless an operator acts, with the fix.
+/// The problem and its fix, if the pool cannot reach `count` machines unless an operator acts.
 fn dead_end(name: &str, pool: &v1::ManagedPool, count: u32) -> Option<(String, String)> {
-    let show = format!("see `yard pool show {name}`");
-    let settings = pool.settings.as_ref().filter(|it| (it.min, it.max) == (count, count));
+    let fix = format!("see `yard pool show {name}`");
+    let settings =
+        pool.settings.as_ref().filter(|settings| (settings.min, settings.max) == (count, count));
     let Some(settings) = settings else {
-        return Some((format!("the size of pool {name} was changed by another command"), show));
+        return Some((format!("the size of pool {name} was changed by another command"), fix));
     };
     if staying(pool) >= count {
         return None;
     }
     let is_invalid = |error: &v1::ProviderError| error.kind() == v1::ProviderErrorKind::Invalid;
-    let rejections = settings.shapes.iter().zip(&pool.shapes).map(|(choice, status)| {
-        let backoffs = pool.backoffs.iter().filter(|it| it.shape == choice.name);
-        let invalid: Vec<_> =
-            backoffs.filter_map(|it| it.error.as_ref()).filter(|it| is_invalid(it)).collect();
-        let in_every_zone = invalid.first().filter(|_| invalid.len() >= settings.zones.len());
-        status.error.as_ref().filter(|_| choice.resources.is_none()).or(in_every_zone.copied())
+    // A shape is rejected if its resources are unknown, or if it is invalid in every zone.
+    let shape_rejections = settings.shapes.iter().zip(&pool.shapes).map(|(shape, status)| {
+        let backoffs = pool.backoffs.iter().filter(|backoff| backoff.shape == shape.name);
+        let errors = backoffs.filter_map(|backoff| backoff.error.as_ref());
+        let invalid_errors: Vec<_> = errors.filter(|error| is_invalid(error)).collect();
+        let is_invalid_in_every_zone = invalid_errors.len() >= settings.zones.len();
+        let zone_error = invalid_errors.first().filter(|_| is_invalid_in_every_zone);
+        let lookup_error = status.error.as_ref().filter(|_| shape.resources.is_none());
+        lookup_error.or(zone_error.copied())
     });
-    let rejected = rejections.collect::<Option<Vec<_>>>().and_then(|all| all.first().copied());
-    let rejected = rejected.map(|error| {
-        (format!("the provider rejects the pool's settings: {}", vm::provider_error(error)), show)
+    // This is `None` unless every shape is rejected.
+    let rejections = shape_rejections.collect::<Option<Vec<_>>>();
+    let first_rejection = rejections.and_then(|errors| errors.first().copied());
+    let rejection_problem = first_rejection.map(|error| {
+        (format!("the provider rejects the pool's settings: {}", vm::provider_error(error)), fix)
     });
-    managed_pool::pause(name, pool).or(rejected)
+    managed_pool::pause(name, pool).or(rejection_problem)
 }
 
-/// Prints a line whenever it changes, and enforces `--timeout`.
+/// Prints the status line of a wait whenever it changes, and enforces `--timeout`.
 pub(super) struct Progress {
     deadline: Option<Instant>,
     line: String,
 }
 
 impl Progress {
-    /// Starts the time of `--timeout`.
+    /// Starts the timer of `--timeout`.
     pub(super) fn new(args: &MachineWaitArgs) -> Progress {
-        let deadline = args.timeout.map(|time| Instant::now() + Duration::from_millis(time.ms()));
+        let deadline =
+            args.timeout.map(|timeout| Instant::now() + Duration::from_millis(timeout.ms()));
         Progress { deadline, line: String::new() }
     }
 
-    /// Prints `line` if it is new, and sleeps until the next request is due.
+    /// Prints `line` if it changed, and sleeps until the next poll. Fails once `--timeout` expires.
     pub(super) async fn pause(&mut self, line: String) -> Result<(), Failure> {
         if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             let hint = "the change continues; follow it with `yard machine ls`";
@@ -272,9 +314,13 @@ mod tests {
         };
         let busy = |name| machine(name, MachineState::Busy, Unspecified);
         let idle = machine("idle", MachineState::Draining, Idle);
-        let before = [busy("stays"), busy("drains"), busy("gone"), idle.clone()];
-        let after = [busy("stays"), machine("drains", MachineState::Draining, Resized), idle];
-        let names: Vec<&str> = removed(&before, &after).iter().map(|it| &*it.name).collect();
+        let machines_before = [busy("stays"), busy("drains"), busy("gone"), idle.clone()];
+        let machines_after =
+            [busy("stays"), machine("drains", MachineState::Draining, Resized), idle];
+        let names: Vec<&str> = removed(&machines_before, &machines_after)
+            .iter()
+            .map(|machine| &*machine.name)
+            .collect();
         assert_eq!(names, ["drains", "gone"]);
     }
 
@@ -293,16 +339,21 @@ mod tests {
             max: 2,
             ..v1::Provisioning::default()
         };
-        let pool = |second| v1::ManagedPool {
+        let pool = |zone_b_error| v1::ManagedPool {
             settings: Some(settings.clone()),
             shapes: vec![v1::ShapeStatus::default()],
-            backoffs: vec![backoff("a", v1::ProviderErrorKind::Invalid), backoff("b", second)],
+            backoffs: vec![
+                backoff("a", v1::ProviderErrorKind::Invalid),
+                backoff("b", zone_b_error),
+            ],
             ..v1::ManagedPool::default()
         };
-        let waiting = pool(v1::ProviderErrorKind::Capacity);
-        assert_eq!(dead_end("gpu", &waiting, 2), None);
-        assert!(dead_end("gpu", &waiting, 3).unwrap().0.contains("changed by another command"));
+        let out_of_capacity = pool(v1::ProviderErrorKind::Capacity);
+        assert_eq!(dead_end("gpu", &out_of_capacity, 2), None);
+        let (problem, _fix) = dead_end("gpu", &out_of_capacity, 3).unwrap();
+        assert!(problem.contains("changed by another command"));
         let rejected = pool(v1::ProviderErrorKind::Invalid);
-        assert!(dead_end("gpu", &rejected, 2).unwrap().0.ends_with("no image"));
+        let (problem, _fix) = dead_end("gpu", &rejected, 2).unwrap();
+        assert!(problem.ends_with("no image"));
     }
 }

@@ -1,4 +1,4 @@
-//! Queue policies, fair share, reservations and scheduler settings.
+//! The commands for queue policies, fair share, reservations and scheduler settings.
 
 use super::local_time;
 use crate::args::{QueueArgs, ReservationCommand, ReserveArgs, SchedulerCommand, ShareCommand};
@@ -17,7 +17,7 @@ fn warn(warnings: impl IntoIterator<Item = String>) {
     warnings.into_iter().for_each(|text| say(&format!("warning: {text}")));
 }
 
-/// The scheduling flags of `queue create` and `queue set`, if there are any.
+/// The policy in the scheduling flags of `queue create` and `queue set`; `None` without such flags.
 pub(super) fn policy_of(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
     let args = &queue.policy;
     let backfill = match args.backfill.as_deref() {
@@ -40,7 +40,7 @@ pub(super) fn policy_of(queue: &QueueArgs) -> Option<v1::QueuePolicy> {
     Some(policy).filter(|policy| *policy != v1::QueuePolicy::default())
 }
 
-/// Applies those flags.
+/// Sets the policy of a queue, if any scheduling flag is given.
 pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(), Failure> {
     let Some(policy) = policy_of(queue) else { return Ok(()) };
     let request = v1::SetQueuePolicyRequest {
@@ -52,6 +52,7 @@ pub(super) async fn set_policy(session: &Session, queue: &QueueArgs) -> Result<(
     Ok(())
 }
 
+/// Runs a subcommand of `yard share`.
 pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u8, Failure> {
     if let ShareCommand::Set { workspace, weight, gpus, cpus } = command {
         let request = v1::SetShareRequest {
@@ -64,51 +65,54 @@ pub(super) async fn share(session: &Session, command: &ShareCommand) -> Result<u
         session.client.set_share(request).await?;
         say(&format!("share of workspace {workspace} updated"));
     }
-    let answer = read(session).await?;
+    let scheduling = read(session).await?;
     if let ShareCommand::Ls = command {
-        session.list(&view::shares(&answer.shares))?;
-        warn(answer.more.then(|| "the list of users is truncated".into()));
+        session.list(&view::shares(&scheduling.shares))?;
+        warn(scheduling.more.then(|| "the list of users is truncated".into()));
     }
-    warn(answer.warnings);
+    warn(scheduling.warnings);
     Ok(0)
 }
 
+/// Runs `yard reserve`, which creates a reservation.
 pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8, Failure> {
     let now = jiff::ZonedDateTime::now();
-    let from = local_time::resolve("--from", args.from, &now)?;
+    let start = local_time::resolve("--from", args.from, &now)?;
     let name = args
         .name
         .clone()
-        .unwrap_or_else(|| format!("{:.40}-{}", args.workspace, from.strftime("%m%d-%H%M")));
-    let from_wall_ms = local_time::wall_ms(&from);
+        .unwrap_or_else(|| format!("{:.40}-{}", args.workspace, start.strftime("%m%d-%H%M")));
+    let start_wall_ms = local_time::wall_ms(&start);
     let request = v1::CreateReservationRequest {
         name: name.clone(),
         workspace: args.workspace.clone(),
         pool: args.pool.clone().unwrap_or_default(),
         labels: args.label.clone(),
         nodes: args.nodes,
-        from_wall_ms: if from == now { 0 } else { from_wall_ms },
+        // 0 starts the reservation immediately, whatever this machine's clock shows.
+        from_wall_ms: if start == now { 0 } else { start_wall_ms },
         for_ms: args.length.ms(),
         ..Default::default()
     };
     session.client.create_reservation(request).await?;
-    let mut created = read(session).await?.reservations;
-    created.retain(|reservation| reservation.name == name);
-    super::admin::show_one(session, view::reservations(&created, local_time::format), "")?;
-    warn(created.iter().flat_map(view::reservation_warnings));
+    let mut reservations = read(session).await?.reservations;
+    reservations.retain(|reservation| reservation.name == name);
+    super::admin::show_one(session, view::reservations(&reservations, local_time::format), "")?;
+    warn(reservations.iter().flat_map(view::reservation_warnings));
     Ok(0)
 }
 
+/// Runs a subcommand of `yard reservation`.
 pub(super) async fn reservation(
     session: &Session,
     command: &ReservationCommand,
 ) -> Result<u8, Failure> {
     match command {
         ReservationCommand::Ls => {
-            let mut all = read(session).await?.reservations;
-            all.sort_by_key(|reservation| reservation.from_wall_ms);
-            session.list(&view::reservations(&all, local_time::format))?;
-            warn(all.iter().flat_map(view::reservation_warnings));
+            let mut reservations = read(session).await?.reservations;
+            reservations.sort_by_key(|reservation| reservation.from_wall_ms);
+            session.list(&view::reservations(&reservations, local_time::format))?;
+            warn(reservations.iter().flat_map(view::reservation_warnings));
         }
         ReservationCommand::Rm { name } => {
             let request = v1::RemoveReservationRequest { name: name.clone(), ..Default::default() };
@@ -119,24 +123,28 @@ pub(super) async fn reservation(
     Ok(0)
 }
 
+/// Runs a subcommand of `yard scheduler`.
 pub(super) async fn scheduler(
     session: &Session,
     command: &SchedulerCommand,
 ) -> Result<u8, Failure> {
     if let SchedulerCommand::Set { half_life, topology } = command {
         let request = v1::SetSchedulerRequest {
-            half_life_ms: half_life.map(|time| time.ms()),
+            half_life_ms: half_life.map(|duration| duration.ms()),
             topology: topology.clone().filter(|labels| *labels != ["none"]).unwrap_or_default(),
             set_topology: topology.is_some(),
             ..Default::default()
         };
         session.client.set_scheduler(request).await?;
     }
-    let answer = read(session).await?;
-    session.show(&view::settings(&answer))?;
+    let scheduling = read(session).await?;
+    session.show(&view::settings(&scheduling))?;
     if let SchedulerCommand::Set { topology: Some(_), .. } = command {
-        let unused = answer.topology.iter().filter(|level| level.nodes == 0);
-        warn(unused.map(|it| format!("no node has a label with the key {:?}", it.label)));
+        let unused_levels = scheduling.topology.iter().filter(|level| level.nodes == 0);
+        warn(
+            unused_levels
+                .map(|level| format!("no node has a label with the key {:?}", level.label)),
+        );
     }
     Ok(0)
 }

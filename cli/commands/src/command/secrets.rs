@@ -1,4 +1,4 @@
-//! Secrets of workspaces.
+//! `yard secret`: lists, sets and removes the secrets of a workspace.
 
 use super::references;
 use crate::args::SecretCommand;
@@ -15,7 +15,7 @@ use yard_proto::v1;
 use yard_proto::v1::get_references_request::Target;
 use yard_sdk::pages::Rows;
 
-/// Does what the command line says.
+/// Runs a subcommand of `yard secret`.
 pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result<u8, Failure> {
     let (SecretCommand::Ls { workspace }
     | SecretCommand::Set { workspace, .. }
@@ -26,15 +26,15 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
             let Rows { rows: secrets, .. } = all_pages(|page| async move {
                 let workspace = workspace.clone();
                 let request = v1::ListSecretsRequest { page: Some(page), workspace };
-                let answer = session.client.secrets(request).await?;
-                Ok((answer.secrets, answer.page))
+                let response = session.client.secrets(request).await?;
+                Ok((response.secrets, response.page))
             })
             .await?;
             session.list(&view::admin::secrets(&secrets))?;
         }
         SecretCommand::Set { secret, raw, .. } => {
-            let what = format!("the value of {secret}");
-            let value = if *raw { read(&what)? } else { typed(&what)? };
+            let description = format!("the value of {secret}");
+            let value = if *raw { read(&description)? } else { typed(&description)? };
             let request = v1::SetSecretRequest {
                 workspace: workspace.clone(),
                 name: secret.clone(),
@@ -66,21 +66,22 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
     Ok(0)
 }
 
-/// Reads a secret, removes the characters that an editor or a shell added, and reports that.
-pub(super) fn typed(what: &str) -> Result<Vec<u8>, Failure> {
-    let cleaned = secret_value::clean(read(what)?);
+/// Reads a secret, and removes the characters that an editor or a shell added. Prints a note for
+/// each change. `description` names the value in the prompt.
+pub(super) fn typed(description: &str) -> Result<Vec<u8>, Failure> {
+    let cleaned = secret_value::clean(read(description)?);
     cleaned.notes.iter().for_each(|note| say(&format!("note: {note}")));
     Ok(cleaned.value)
 }
 
 /// Reads standard input; on a terminal, prompts for one line without echo.
-fn read(what: &str) -> Result<Vec<u8>, Failure> {
+fn read(description: &str) -> Result<Vec<u8>, Failure> {
     Ok(if io::stdin().is_terminal() {
-        say(&format!("enter {what} (input is hidden):"));
-        let _silent = Silent::take();
+        say(&format!("enter {description} (input is hidden):"));
+        let _echo_guard = Silent::take();
         let mut line = Vec::new();
-        let read = io::stdin().lock().read_until(b'\n', &mut line);
-        read.map_err(|error| Failure::local(&error, ""))?;
+        let result = io::stdin().lock().read_until(b'\n', &mut line);
+        result.map_err(|error| Failure::local(&error, ""))?;
         line.pop_if(|last| *last == b'\n');
         line
     } else {

@@ -1,4 +1,4 @@
-//! `yard service`: the identities of processes that work for the cluster.
+//! `yard service`: manages the identities of services, such as providers and portals.
 
 use super::unknown_vms::{self, Leftovers};
 use crate::args::{ServiceCommand, ServiceKindName, ServiceTokenArgs};
@@ -10,14 +10,14 @@ use yard_proto::v1;
 use yard_runtime::files;
 use zeroize::Zeroizing;
 
-/// Runs a subcommand.
+/// Runs a subcommand of `yard service`.
 pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Result<u8, Failure> {
     match command {
         ServiceCommand::Ls => {
-            let list = session.client.services(v1::ListServicesRequest {}).await?;
-            let now_wall_ms = list.now.map_or(0, |now| now.wall_ms);
-            session.list(&view::service::listing(&list.services, now_wall_ms))?;
-            let warnings = list.services.iter().filter_map(view::service::unknown_machines);
+            let response = session.client.services(v1::ListServicesRequest {}).await?;
+            let now_wall_ms = response.now.map_or(0, |now| now.wall_ms);
+            session.list(&view::service::listing(&response.services, now_wall_ms))?;
+            let warnings = response.services.iter().filter_map(view::service::unknown_machines);
             warnings.for_each(|warning| say(&warning));
         }
         ServiceCommand::Add { token: args, kind } => {
@@ -48,19 +48,20 @@ pub(crate) async fn service(session: &Session, command: &ServiceCommand) -> Resu
 async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure> {
     let status = session.client.status(v1::StatusRequest { brief: true }).await?;
     let addresses: Vec<_> = status.members.iter().map(|member| member.address.as_str()).collect();
-    let server = addresses.join(",");
+    let coordinators = addresses.join(",");
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
-    let is_portal =
-        services.iter().any(|it| it.name == args.service && it.kind() == v1::ServiceKind::Portal);
+    let is_portal = services
+        .iter()
+        .any(|service| service.name == args.service && service.kind() == v1::ServiceKind::Portal);
     let kind = if is_portal { "portal" } else { "provider" };
     let request = v1::CreateServiceTokenRequest {
         service: args.service.clone(),
         life_ms: args.life.ms(),
         ..Default::default()
     };
-    let answer = session.client.service_token(request).await?;
-    let token = Zeroizing::new(answer.token.unwrap_or_default().text);
-    let (file, shown, first) = match &args.token_file {
+    let response = session.client.service_token(request).await?;
+    let token = Zeroizing::new(response.token.unwrap_or_default().text);
+    let (file, printed_token, instruction) = match &args.token_file {
         Some(file) => {
             files::write_durably(file, token.as_bytes(), files::PRIVATE).map_err(|error| {
                 Failure::local(&error, "give --token-file a file in a directory that you can write")
@@ -69,35 +70,41 @@ async fn token(session: &Session, args: &ServiceTokenArgs) -> Result<(), Failure
         }
         None => {
             let file = format!("{}.token", args.service);
-            let first = format!("Save it as {file} with mode 0600, and start the instance with:");
-            (file, Some(token.as_str()), first)
+            let instruction =
+                format!("Save it as {file} with mode 0600, and start the instance with:");
+            (file, Some(token.as_str()), instruction)
         }
     };
-    session.show(&view::service::token(&args.service, shown, answer.expires_wall_ms, &server))?;
-    let ends = text::moment(answer.expires_wall_ms);
-    let server = text::quoted(&server);
+    session.show(&view::service::token(
+        &args.service,
+        printed_token,
+        response.expires_wall_ms,
+        &coordinators,
+    ))?;
+    let expiry = text::moment(response.expires_wall_ms);
+    let coordinators = text::quoted(&coordinators);
     let file = text::quoted(&file);
-    say(&format!("The token can be used once, and expires at {ends}.\n{first}"));
-    say(&format!("  yard {kind} --config {kind}.toml --server {server} --token-file {file}"));
+    say(&format!("The token can be used once, and expires at {expiry}.\n{instruction}"));
+    say(&format!("  yard {kind} --config {kind}.toml --server {coordinators} --token-file {file}"));
     Ok(())
 }
 
-/// Removes a service. Without `force`, a provider that is known to have VMs stays.
+/// Removes a service. Without `force`, refuses to remove a provider that is known to have VMs.
 async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failure> {
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
-    // The cluster refuses a provider that a pool uses, with a better message.
+    // The cluster itself refuses to remove a provider that a pool uses, with a better message.
     let is_unused_provider = services.iter().any(|service| {
         service.name == name
             && service.kind() == v1::ServiceKind::Provider
             && service.pools.is_empty()
     });
-    let Leftovers { exist, findings } = if is_unused_provider {
+    let Leftovers { exist: has_vms, findings } = if is_unused_provider {
         unknown_vms::leftovers(session, name).await?
     } else {
         Leftovers::default()
     };
     unknown_vms::print(&findings);
-    if exist && !force {
+    if has_vms && !force {
         return Err(Failure::new(
             exit::REFUSED,
             format!(
@@ -116,10 +123,11 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
     Ok(())
 }
 
+/// Revokes the credentials of all instances of a service.
 async fn revoke(session: &Session, name: &str) -> Result<(), Failure> {
-    // The call below would also revoke a user of that name.
-    let list = session.client.services(v1::ListServicesRequest {}).await?;
-    if !list.services.iter().any(|service| service.name == name) {
+    // Check that this is a service, because the call below also revokes users.
+    let response = session.client.services(v1::ListServicesRequest {}).await?;
+    if !response.services.iter().any(|service| service.name == name) {
         let message = format!("service {name:?} does not exist");
         return Err(Failure::new(exit::NOT_FOUND, message, "`yard service ls` lists the services"));
     }

@@ -1,4 +1,4 @@
-//! The setup of a pool's machines, and its output.
+//! The setup script that the nodes of a pool run before they accept jobs, and its log.
 
 use super::pools::get_pool;
 use crate::args::{PoolArgs, SetupArgs};
@@ -11,21 +11,21 @@ use yard_common::spec::interpreter::plain_text;
 use yard_proto::v1;
 use yard_sdk::input::text;
 
-/// Changes the setup of a pool, if the command line says anything of it.
+/// Updates the setup of a pool, if any setup flag is given.
 pub(super) async fn change(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let pool = &args.pool;
-    let wanted = &args.setup;
-    if !is_named(wanted) {
+    let flags = &args.setup;
+    if !is_named(flags) {
         return Ok(());
     }
-    let present = get_pool(session, pool).await?.setup;
-    let was_there = present.is_some();
-    let setup = changed(present.and_then(|one| one.setup), was_there, wanted)?;
-    let is_there = setup.is_some();
+    let current = get_pool(session, pool).await?.setup;
+    let had_setup = current.is_some();
+    let setup = changed(current.and_then(|status| status.setup), had_setup, flags)?;
+    let has_setup = setup.is_some();
     let request =
         v1::SetPoolSetupRequest { pool: pool.clone(), setup, ..v1::SetPoolSetupRequest::default() };
     session.client.set_pool_setup(request).await?;
-    match (was_there, is_there) {
+    match (had_setup, has_setup) {
         (_, true) => say(&format!(
             "the pool's nodes accept new jobs once they have run the setup; see `yard pool \
              show {pool}`"
@@ -36,7 +36,7 @@ pub(super) async fn change(session: &Session, args: &PoolArgs) -> Result<(), Fai
     Ok(())
 }
 
-/// Whether the command line says anything of the setup.
+/// Whether any setup flag is given.
 pub(super) fn is_named(args: &SetupArgs) -> bool {
     args.no_setup
         || args.setup.is_some()
@@ -45,27 +45,28 @@ pub(super) fn is_named(args: &SetupArgs) -> bool {
         || !args.setup_env.is_empty()
 }
 
-/// What a pool has, with what the command line names; none: no setup.
+/// A pool's setup after the flags are applied; `None` means no setup. If `had_setup` is true
+/// although `current` is `None`, the caller is not allowed to read the setup.
 fn changed(
-    present: Option<v1::Setup>,
-    was_there: bool,
+    current: Option<v1::Setup>,
+    had_setup: bool,
     args: &SetupArgs,
 ) -> Result<Option<v1::Setup>, Failure> {
     if args.no_setup {
         return Ok(None);
     }
-    let named = match (&args.setup, &args.setup_command) {
+    let new_script = match (&args.setup, &args.setup_command) {
         (Some(file), _) => Some(read(file)?),
-        (None, line) => line.clone(),
+        (None, command) => command.clone(),
     };
-    if named.as_ref().is_some_and(|text| text.trim().is_empty()) {
+    if new_script.as_ref().is_some_and(|text| text.trim().is_empty()) {
         return Ok(None);
     }
-    let mut setup = match (present, &named) {
+    let mut setup = match (current, &new_script) {
         (Some(setup), _) => setup,
         (None, Some(_)) => v1::Setup::default(),
-        // Its text is shown to operators alone.
-        (None, None) if was_there => {
+        // Only operators receive the setup, so there is nothing to apply the flags to.
+        (None, None) if had_setup => {
             let message = "cannot change part of the pool's setup: only operators can read it";
             return Err(Failure::usage(message, "give the complete setup with --setup"));
         }
@@ -74,8 +75,8 @@ fn changed(
             return Err(Failure::usage(message, "give the setup script with --setup"));
         }
     };
-    setup.command = named.unwrap_or(setup.command);
-    setup.timeout_ms = args.setup_timeout.map_or(setup.timeout_ms, |time| time.ms());
+    setup.command = new_script.unwrap_or(setup.command);
+    setup.timeout_ms = args.setup_timeout.map_or(setup.timeout_ms, |timeout| timeout.ms());
     if !args.setup_env.is_empty() {
         let variables = args.setup_env.iter().map(|text| variable(text));
         setup.variables = variables.collect::<Result<_, _>>()?;
@@ -93,26 +94,26 @@ fn variable(text: &str) -> Result<v1::SetupVariable, Failure> {
     Ok(v1::SetupVariable { name: name.into(), value: value.into() })
 }
 
-fn read(file: &std::path::Path) -> Result<String, Failure> {
-    let failed =
-        |error: io::Error| Failure::local(&error, format!("check that {} exists", file.display()));
-    let opened = std::fs::File::open(file).map_err(failed)?;
+fn read(path: &std::path::Path) -> Result<String, Failure> {
+    let to_failure =
+        |error: io::Error| Failure::local(&error, format!("check that {} exists", path.display()));
+    let reader = std::fs::File::open(path).map_err(to_failure)?;
     let mut bytes = Vec::new();
-    // One more than is allowed: the coordinator says so then.
-    opened.take(SETUP_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(failed)?;
-    let text = text(&bytes, &file.display().to_string())?;
-    Ok(plain_text(&text).into_owned())
+    // Read one byte past the limit, so that the coordinator rejects a script that is too large.
+    reader.take(SETUP_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(to_failure)?;
+    let script = text(&bytes, &path.display().to_string())?;
+    Ok(plain_text(&script).into_owned())
 }
 
-/// Shows what the setup of its pool wrote on a node.
+/// Prints the log of the setup script on a node; with `previous`, the log of its previous run.
 pub(super) async fn log(session: &Session, node: &str, previous: bool) -> Result<(), Failure> {
     let request = v1::SetupLogRequest { node: node.to_string(), previous };
-    let mut pieces = session.client.setup_log(request).await?;
-    while let Some(piece) = pieces.message().await.map_err(yard_client::ClientError::from)? {
-        let mut out = io::stdout().lock();
-        match out.write_all(&piece.data).and_then(|()| out.flush()) {
+    let mut chunks = session.client.setup_log(request).await?;
+    while let Some(chunk) = chunks.message().await.map_err(yard_client::ClientError::from)? {
+        let mut stdout = io::stdout().lock();
+        match stdout.write_all(&chunk.data).and_then(|()| stdout.flush()) {
             Ok(()) => {}
-            // Whoever read it has seen enough.
+            // The reader has exited, as `head` does.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             Err(error) => return Err(Failure::local(&error, "is the disk full?")),
         }
@@ -126,9 +127,9 @@ mod tests {
     use crate::args::{Cli, Command, PoolCommand};
     use clap::Parser;
 
-    fn args(words: &[&str]) -> SetupArgs {
-        let words = [&["yard", "pool", "set", "gpu"][..], words].concat();
-        match Cli::try_parse_from(words).unwrap().command {
+    fn args(flags: &[&str]) -> SetupArgs {
+        let arguments = [&["yard", "pool", "set", "gpu"][..], flags].concat();
+        match Cli::try_parse_from(arguments).unwrap().command {
             Command::Pool(PoolCommand::Set(args)) => args.setup,
             other => panic!("{other:?}"),
         }
@@ -136,35 +137,39 @@ mod tests {
 
     #[test]
     fn what_is_not_named_stays() {
-        let present = v1::Setup {
+        let current = v1::Setup {
             command: "one".into(),
             variables: vec![v1::SetupVariable { name: "A".into(), value: "1".into() }],
             timeout_ms: 5_000,
         };
         assert!(!is_named(&args(&["--description", "x"])));
-        let after = |words: &[&str]| changed(Some(present.clone()), true, &args(words));
-        let two = after(&["--setup-command", "two"]).unwrap().unwrap();
-        assert_eq!(two, v1::Setup { command: "two".into(), ..present.clone() });
-        let timed = after(&["--setup-timeout", "1h", "--setup-env", "B=x=y"]).unwrap().unwrap();
-        assert_eq!((timed.command.as_str(), timed.timeout_ms), ("one", 3_600_000));
-        let [one] = &timed.variables[..] else { panic!("{timed:?}") };
-        assert_eq!((one.name.as_str(), one.value.as_str()), ("B", "x=y"));
-        assert_eq!(after(&["--no-setup"]).unwrap(), None);
-        assert_eq!(after(&["--setup-command", " "]).unwrap(), None);
-        assert!(after(&["--setup-env", "B"]).is_err());
-        let alone = args(&["--setup-timeout", "1h"]);
-        assert!(changed(None, false, &alone).is_err() && changed(None, true, &alone).is_err());
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("setup.sh");
-        std::fs::write(&file, "").unwrap();
-        assert_eq!(after(&["--setup", file.to_str().unwrap()]).unwrap(), None);
-        let marked = "\u{feff}date\r\n";
-        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for bytes in [marked.as_bytes().to_vec(), utf16] {
-            std::fs::write(&file, bytes).unwrap();
-            let saved = after(&["--setup", file.to_str().unwrap()]).unwrap().unwrap();
-            assert_eq!(saved.command, "date\n", "as editors on Windows save it");
+        let had_setup = true;
+        let with_flags = |flags: &[&str]| changed(Some(current.clone()), had_setup, &args(flags));
+        let with_command = with_flags(&["--setup-command", "two"]).unwrap().unwrap();
+        assert_eq!(with_command, v1::Setup { command: "two".into(), ..current.clone() });
+        let with_timeout =
+            with_flags(&["--setup-timeout", "1h", "--setup-env", "B=x=y"]).unwrap().unwrap();
+        assert_eq!((with_timeout.command.as_str(), with_timeout.timeout_ms), ("one", 3_600_000));
+        let [env_var] = &with_timeout.variables[..] else { panic!("{with_timeout:?}") };
+        assert_eq!((env_var.name.as_str(), env_var.value.as_str()), ("B", "x=y"));
+        assert_eq!(with_flags(&["--no-setup"]).unwrap(), None);
+        assert_eq!(with_flags(&["--setup-command", " "]).unwrap(), None);
+        assert!(with_flags(&["--setup-env", "B"]).is_err());
+        let timeout_only = args(&["--setup-timeout", "1h"]);
+        for had_setup in [false, true] {
+            assert!(changed(None, had_setup, &timeout_only).is_err());
         }
-        assert!(after(&["--setup", "/does/not/exist"]).is_err());
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("setup.sh");
+        std::fs::write(&file, "").unwrap();
+        assert_eq!(with_flags(&["--setup", file.to_str().unwrap()]).unwrap(), None);
+        let script_with_bom = "\u{feff}date\r\n";
+        let utf16 = script_with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [script_with_bom.as_bytes().to_vec(), utf16] {
+            std::fs::write(&file, bytes).unwrap();
+            let from_file = with_flags(&["--setup", file.to_str().unwrap()]).unwrap().unwrap();
+            assert_eq!(from_file.command, "date\n", "as editors on Windows save it");
+        }
+        assert!(with_flags(&["--setup", "/does/not/exist"]).is_err());
     }
 }

@@ -48,10 +48,10 @@ pub(super) async fn cost(session: &Session, args: &CostArgs) -> Result<u8, Failu
 pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result<u8, Failure> {
     match command {
         BudgetCommand::Ls => {
-            let answer = list(session).await?;
-            session.list(&budget::listing(&answer.budgets, session.format))?;
-            answer.budgets.iter().for_each(|one| print_findings(one, &answer));
-            if answer.budgets.is_empty() {
+            let response = list(session).await?;
+            session.list(&budget::listing(&response.budgets, session.format))?;
+            response.budgets.iter().for_each(|entry| print_findings(entry, &response));
+            if response.budgets.is_empty() {
                 let status = session.client.status(v1::StatusRequest::default()).await;
                 let level = status.map(|status| status.feature_level).map_err(Failure::from);
                 warn(&level_warning(level));
@@ -63,29 +63,38 @@ pub(super) async fn budget(session: &Session, command: &BudgetCommand) -> Result
     Ok(0)
 }
 
+/// Creates or updates a budget, and prints the warnings for its scope.
 async fn set(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
     let (limit_micros, period) = limit(&args.limit)?;
     let key = key_of(&args.scope, period);
-    let is_this = |one: &&v1::Budget| one.key.as_ref() == Some(&key);
-    let before = list(session).await?;
-    let old = before.budgets.iter().find(is_this).and_then(|one| one.settings.clone());
-    let old = old.unwrap_or_default();
+    let has_key = |entry: &&v1::Budget| entry.key.as_ref() == Some(&key);
+    let old_budgets = list(session).await?.budgets;
+    let old_settings = old_budgets.iter().find(has_key).and_then(|entry| entry.settings.clone());
+    let old_settings = old_settings.unwrap_or_default();
     let settings = v1::BudgetSettings {
         limit_micros,
-        warn_percent: args.warn_at.unwrap_or(old.warn_percent),
-        stops_jobs: args.running.map_or(old.stops_jobs, |action| action == OverBudget::Requeue),
-        webhook: args.webhook.clone().unwrap_or(old.webhook),
+        warn_percent: args.warn_at.unwrap_or(old_settings.warn_percent),
+        stops_jobs: args
+            .running
+            .map_or(old_settings.stops_jobs, |action| action == OverBudget::Requeue),
+        webhook: args.webhook.clone().unwrap_or(old_settings.webhook),
     };
     change(session, &key, Some(settings)).await?;
-    let after = list(session).await?;
-    if let Some(new) = after.budgets.iter().find(is_this) {
-        say(&format!("budget set: {} has spent {}", budget::scope(&key), budget::summary(new)));
+    let response = list(session).await?;
+    if let Some(new_budget) = response.budgets.iter().find(has_key) {
+        say(&format!(
+            "budget set: {} has spent {}",
+            budget::scope(&key),
+            budget::summary(new_budget)
+        ));
     }
     // The budget of the other period may still be exhausted.
     let has_scope =
         |other: &v1::BudgetKey| *other == v1::BudgetKey { period: other.period, ..key.clone() };
-    for budget in after.budgets.iter().filter(|budget| budget.key.as_ref().is_some_and(has_scope)) {
-        print_findings(budget, &after);
+    for budget in
+        response.budgets.iter().filter(|budget| budget.key.as_ref().is_some_and(has_scope))
+    {
+        print_findings(budget, &response);
     }
     for warning in unpriced(&key, &pools::all(&session.client).await?) {
         say(&warning);
@@ -93,21 +102,27 @@ async fn set(session: &Session, args: &BudgetSetArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Removes a scope's budget for `period`, or else for both periods.
 async fn remove(
     session: &Session,
     scope: &BudgetScopeArgs,
     period: Option<BudgetPeriod>,
 ) -> Result<(), Failure> {
-    let periods = period.map_or(vec![BudgetPeriod::Day, BudgetPeriod::Month], |only| vec![only]);
+    let periods =
+        period.map_or(vec![BudgetPeriod::Day, BudgetPeriod::Month], |period| vec![period]);
     let mut keys: Vec<_> = periods.into_iter().map(|period| key_of(scope, period)).collect();
-    let missing = match keys.as_slice() {
-        [only] => format!("{} does not exist", budget::name(only)),
-        both => format!("{} has no budget", budget::scope(&both[0])),
+    let not_found_message = match keys.as_slice() {
+        [key] => format!("{} does not exist", budget::name(key)),
+        both_keys => format!("{} has no budget", budget::scope(&both_keys[0])),
     };
-    let existing = list(session).await?.budgets;
-    keys.retain(|key| existing.iter().any(|one| one.key.as_ref() == Some(key)));
+    let existing_budgets = list(session).await?.budgets;
+    keys.retain(|key| existing_budgets.iter().any(|entry| entry.key.as_ref() == Some(key)));
     if keys.is_empty() {
-        return Err(Failure::new(exit::NOT_FOUND, missing, "`yard budget ls` lists the budgets"));
+        return Err(Failure::new(
+            exit::NOT_FOUND,
+            not_found_message,
+            "`yard budget ls` lists the budgets",
+        ));
     }
     for key in &keys {
         change(session, key, None).await?;
@@ -120,10 +135,10 @@ async fn list(session: &Session) -> Result<v1::ListBudgetsResponse, Failure> {
     Ok(session.client.budgets(v1::ListBudgetsRequest {}).await?)
 }
 
-/// Whether a pool has a budget. Coordinators that do not know budgets have none.
+/// Whether a pool has a budget. Returns false if the coordinators are too old to support budgets.
 pub(super) async fn has_budget(session: &Session, pool: &str) -> Result<bool, Failure> {
     let budgets = match session.client.budgets(v1::ListBudgetsRequest {}).await {
-        Ok(answer) => answer.budgets,
+        Ok(response) => response.budgets,
         Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => Vec::new(),
         Err(error) => return Err(error.into()),
     };
@@ -145,10 +160,11 @@ pub(super) fn removed_budget_note(had_budget: Result<bool, Failure>) -> Option<S
 /// A warning if a cost report omits VMs, or may do so.
 fn unknown_vms_warning(services: Result<v1::ListServicesResponse, Failure>) -> Option<String> {
     match services {
-        Ok(answer) => {
-            let exist = answer.services.iter().any(|service| !service.unknown_machines.is_empty());
+        Ok(response) => {
+            let has_unknown_vms =
+                response.services.iter().any(|service| !service.unknown_machines.is_empty());
             let text = "the cost omits VMs that the cluster has no record of; see `yard doctor`";
-            exist.then(|| text.into())
+            has_unknown_vms.then(|| text.into())
         }
         Err(Failure { message, .. }) => Some(format!(
             "cannot check whether the cost omits VMs that the cluster has no record of: {message}"
@@ -170,6 +186,7 @@ fn level_warning(feature_level: Result<u32, Failure>) -> Option<String> {
     }
 }
 
+/// Stores the settings of a budget; `None` removes the budget.
 async fn change(
     session: &Session,
     key: &v1::BudgetKey,
@@ -180,15 +197,15 @@ async fn change(
     Ok(())
 }
 
-fn print_findings(one: &v1::Budget, answer: &v1::ListBudgetsResponse) {
-    for found in budget::findings(one, answer.now.unwrap_or_default().wall_ms) {
-        say(&format!("warning: {}\n  fix: {}", found.problem, found.fix));
+fn print_findings(entry: &v1::Budget, response: &v1::ListBudgetsResponse) {
+    for finding in budget::findings(entry, response.now.unwrap_or_default().wall_ms) {
+        say(&format!("warning: {}\n  fix: {}", finding.problem, finding.fix));
     }
 }
 
-/// Warnings about machines that a budget covers, and cannot count.
+/// A warning for each pool in a budget's scope whose VMs have no price, and so are not counted.
 fn unpriced(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String> {
-    let covered = pools.iter().filter(|pool| key.pool.is_empty() || pool.name == key.pool);
+    let pools_in_scope = pools.iter().filter(|pool| key.pool.is_empty() || pool.name == key.pool);
     let warning = |pool: &v1::Pool| {
         let settings = pool.managed.as_ref()?.settings.as_ref()?;
         let flag = if settings.shapes.iter().any(|shape| shape.price_micros.is_none()) {
@@ -206,15 +223,16 @@ fn unpriced(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String> {
             pool.name
         ))
     };
-    covered.filter_map(warning).collect()
+    pools_in_scope.filter_map(warning).collect()
 }
 
-/// Parses `5000/month` into millionths and a period.
+/// Parses a limit such as `5000/month` into millionths of the currency unit, and a period.
 fn limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
-    let invalid = |why: &str, fix: &str| Failure::usage(format!("budget {text:?}: {why}"), fix);
+    let invalid =
+        |reason: &str, fix: &str| Failure::usage(format!("budget {text:?}: {reason}"), fix);
     let example = "write for example 200/day or 5000/month";
-    let split = text.split_once('/').or_else(|| text.split_once(" per "));
-    let (amount, period) = split.ok_or_else(|| invalid("the period is missing", example))?;
+    let parts = text.split_once('/').or_else(|| text.split_once(" per "));
+    let (amount, period) = parts.ok_or_else(|| invalid("the period is missing", example))?;
     let period = match period.trim().to_lowercase().as_str() {
         "d" | "day" | "daily" => BudgetPeriod::Day,
         "mo" | "month" | "monthly" => BudgetPeriod::Month,
@@ -232,8 +250,10 @@ fn limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
     if amount.starts_with('0') && amount.len() > 1 && !amount.starts_with("0.") {
         return Err(invalid("the amount starts with 0", "omit the $, which your shell expands"));
     }
-    let decimals =
-        amount.split_once('.').map_or(0, |(_, rest)| rest.matches(char::is_numeric).count());
+    let decimals = amount
+        .split_once('.')
+        .map_or(0, |(_, fraction)| fraction.matches(char::is_numeric).count());
+    // In some locales, `5.000` means five thousand.
     if decimals == 3 && micros >= 1_000_000 {
         let fix = "omit the dot if it separates thousands, or write two decimal places";
         return Err(invalid("the amount is ambiguous", fix));
@@ -300,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_limit_that_could_be_misread_is_refused() {
-        for (text, why) in [
+        for (text, reason) in [
             ("5000", "the period is missing"),
             ("5000/week", "must be day or month"),
             ("5000/m", "must be day or month"),
@@ -311,7 +331,7 @@ mod tests {
             ("/month", "not an amount"),
         ] {
             let failure = limit(text).unwrap_err();
-            assert!(failure.message.contains(why), "{text}: {}", failure.message);
+            assert!(failure.message.contains(reason), "{text}: {}", failure.message);
         }
     }
 }

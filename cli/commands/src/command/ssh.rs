@@ -11,10 +11,13 @@ use std::process::{Command, Stdio};
 use yard_present::text::quoted;
 use yard_proto::v1;
 
+/// The shell script that starts `sshd` inside the job.
 const SERVER: &str = include_str!("sshd.sh");
+/// The most public keys that are authorized for one session.
 const KEYS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 16 * 1024;
 
+/// Runs `yard ssh`. Without a job, prints the SSH configuration instead.
 pub(super) async fn ssh(session: &Session, global: &Global, args: &SshArgs) -> Result<u8, Failure> {
     let Some(job) = &args.job else { return config(session, global).await };
     let job = job.strip_suffix(".yard").unwrap_or(job);
@@ -28,16 +31,19 @@ pub(super) async fn ssh(session: &Session, global: &Global, args: &SshArgs) -> R
         let message = "there is no SSH key in ~/.ssh/*.pub or in ssh-agent";
         return Err(Failure::usage(message, "create one: ssh-keygen -t ed25519"));
     }
-    let place = place(session, job, args.rank, None).await?;
-    until_it_runs(session, place.job_id).await?;
-    let words = ["/bin/sh", "-c", SERVER, "yard-ssh", args.login.as_deref().unwrap_or_default()];
-    beside(&session.client, place, words.map(String::from).into_iter().chain(keys).collect(), false)
-        .await
+    let rank_place = place(session, job, args.rank, None).await?;
+    until_it_runs(session, rank_place.job_id).await?;
+    let login = args.login.as_deref().unwrap_or_default();
+    let arguments = ["/bin/sh", "-c", SERVER, "yard-ssh", login];
+    let command = arguments.map(String::from).into_iter().chain(keys).collect();
+    let use_terminal = false;
+    beside(&session.client, rank_place, command, use_terminal).await
 }
 
+/// Prints a `Host *.yard` block for `~/.ssh/config`.
 async fn config(session: &Session, global: &Global) -> Result<u8, Failure> {
     let user = session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
-    // An editor does not have the PATH of a virtual environment.
+    // Use the absolute path: an editor that runs `ssh` lacks the `PATH` of a virtual environment.
     let program = std::env::current_exe().map_err(|error| Failure::local(&error, ""))?;
     let mut command = quoted(&program.to_string_lossy());
     command.extend(global.context.iter().map(|name| format!(" --context {}", quoted(name))));
@@ -49,21 +55,24 @@ async fn config(session: &Session, global: &Global) -> Result<u8, Failure> {
         "UserKnownHostsFile /dev/null".into(),
         "LogLevel ERROR".into(),
     ];
-    let is_plain = !user.unix_login.is_empty() && quoted(&user.unix_login) == user.unix_login;
-    lines.extend(is_plain.then(|| format!("User {}", user.unix_login)));
+    let is_login_safe_unquoted =
+        !user.unix_login.is_empty() && quoted(&user.unix_login) == user.unix_login;
+    lines.extend(is_login_safe_unquoted.then(|| format!("User {}", user.unix_login)));
     put(&(lines.join("\n  ") + "\n")).map(|()| 0)
 }
 
+/// The user's public keys, from `~/.ssh/*.pub` and from `ssh-agent`.
 fn public_keys() -> Vec<String> {
-    let files = std::env::home_dir().and_then(|home| home.join(".ssh").read_dir().ok());
-    let paths = files.into_iter().flatten().flatten().map(|entry| entry.path());
-    let paths = paths.filter(|path| path.extension().is_some_and(|it| it == "pub"));
-    let mut lists: Vec<_> =
+    let entries = std::env::home_dir().and_then(|home| home.join(".ssh").read_dir().ok());
+    let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
+    let paths = paths.filter(|path| path.extension().is_some_and(|extension| extension == "pub"));
+    let mut key_lists: Vec<_> =
         paths.filter_map(|path| yard_sdk::input::read(&path, KEY_BYTES_MAX).ok()).collect();
-    let agent = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output();
-    lists.extend(agent.ok().map(|it| it.stdout));
-    let is_key = |line: &&str| ["ssh-", "ecdsa-", "sk-"].iter().any(|kind| line.starts_with(kind));
-    String::from_utf8_lossy(&lists.join(&b'\n'))
+    let agent_output = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output();
+    key_lists.extend(agent_output.ok().map(|output| output.stdout));
+    let is_key =
+        |line: &&str| ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| line.starts_with(prefix));
+    String::from_utf8_lossy(&key_lists.join(&b'\n'))
         .lines()
         .filter(is_key)
         .take(KEYS_MAX)

@@ -8,6 +8,7 @@ use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// Runs `yard user sso`.
 pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure> {
     let name = &args.user;
     if args.off {
@@ -15,7 +16,7 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         say(&format!("{name} is unlinked; to end current sign-ins: yard user revoke {name}"));
         return Ok(());
     }
-    let (sso, roles) = if args.groups {
+    let (sso, roles_note) = if args.groups {
         (v1::Sso::Groups, "each sign-in replaces their roles by those of their groups")
     } else {
         (v1::Sso::Local, "their groups do not change their roles")
@@ -28,43 +29,49 @@ pub(super) async fn run(session: &Session, args: &SsoArgs) -> Result<(), Failure
         life_ms: args.life.ms(),
         ..Default::default()
     };
-    let previous = super::users::get(session, name).await?;
-    let answer = match session.client.link_sso(request).await {
-        // An older coordinator would link any other user by name.
+    let user_before = super::users::get(session, name).await?;
+    let response = match session.client.link_sso(request).await {
+        // Older coordinators have only `SetSso`, which lets any account with a matching name claim
+        // the user. Fall back to it only for a user who already has single sign-on.
         Err(ClientError::Refused(refusal))
             if refusal.status == UNIMPLEMENTED
                 && args.subject.is_none()
-                && previous.sso() != v1::Sso::Unspecified =>
+                && user_before.sso() != v1::Sso::Unspecified =>
         {
             set(session, name, sso).await?;
-            say(&format!("{name} has single sign-on, and {roles}"));
+            say(&format!("{name} has single sign-on, and {roles_note}"));
             say("warning: these coordinators let a name claim a user who has not signed in yet; \
                  upgrade them");
             return Ok(());
         }
-        answer => answer?,
+        result => result?,
     };
-    if answer.token.is_some() {
-        session.show(&view::sso::link(&answer))?;
+    if response.token.is_some() {
+        session.show(&view::sso::link(&response))?;
         say(&format!(
             "send this privately to {name}: the account that signs in with it becomes {name}, and \
-             {roles}\nnote: it works once, until {}",
-            text::moment(answer.expires_wall_ms)
+             {roles_note}\nnote: it works once, until {}",
+            text::moment(response.expires_wall_ms)
         ));
     } else {
-        say(&format!("{name} is linked to {}; {roles}", view::sso::account(&answer.sso_subject)));
+        say(&format!(
+            "{name} is linked to {}; {roles_note}",
+            view::sso::account(&response.sso_subject)
+        ));
         if args.subject.is_none() {
             say(&format!(
                 "note: for a link to another account, first run: yard user sso {name} --off"
             ));
-        } else if !previous.sso_subject.is_empty() && previous.sso_subject != answer.sso_subject {
+        } else if !user_before.sso_subject.is_empty()
+            && user_before.sso_subject != response.sso_subject
+        {
             say(&format!(
                 "note: this replaces {}; to end its sign-ins: yard user revoke {name}",
-                view::sso::account(&previous.sso_subject)
+                view::sso::account(&user_before.sso_subject)
             ));
         }
     }
-    if let Some(warning) = view::sso::portal_warning(&answer) {
+    if let Some(warning) = view::sso::portal_warning(&response) {
         say(&format!("warning: {warning}"));
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! `yard pool stop`: empties managed pools, and reports every VM that remains.
 //!
-//! **Invariant:** the command succeeds only if, after the last machine was deleted, each provider
-//! has listed no VM.
+//! **Invariant:** the command succeeds only if every provider lists no VM of these pools after the
+//! last machine was deleted.
 
 use super::{machines, pools, provisioning, scale, unknown_vms};
 use crate::args::StopPoolsArgs;
@@ -19,16 +19,18 @@ use yard_proto::v1::{self, MachineState};
 
 /// The time between two requests to the coordinators.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest time between two requests to the clouds, which throttle them.
+/// The longest time between two polls of the clouds. Polls back off, since clouds throttle them.
 const CLOUD_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// How long to wait if an operator has to act. The autoscaler may not have seen the change yet.
+/// How long to keep waiting when progress seems to need an operator. The autoscaler may not have
+/// seen the change yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to wait for a leader's election, a provider's connection or a cloud's next answer.
+/// How long to keep waiting when progress depends on a leader election, on a provider's
+/// reconnection or on a cloud's next response.
 const DOUBTFUL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the command.
+/// Runs `yard pool stop`.
 pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, Failure> {
-    // A mistyped name is found before anything is changed.
+    // Check all names first, so that a typo changes nothing.
     for name in &args.pools {
         if pools::get_pool(session, name).await?.managed.is_none() {
             let message = format!("cannot stop pool {name}: it has no provider");
@@ -40,36 +42,40 @@ pub(super) async fn stop(session: &Session, args: &StopPoolsArgs) -> Result<u8, 
         }
     }
     let (pools, machines) = current(session, args).await?;
-    if announce(args, &pools, &machines) {
+    let has_changes = announce(args, &pools, &machines);
+    if has_changes {
         let count = text::count(pools.len() as u64, "pool");
         confirm(&format!("Stop {count}, and delete all of their VMs?"), args.yes)?;
     }
-    let mut sizes = Vec::new();
+    let mut previous_sizes = Vec::new();
     for v1::Pool { name, .. } in &pools {
         match close(session, args, name).await {
-            Ok(size) => sizes.push(size),
+            Ok(size) => previous_sizes.push(size),
             Err(failure) if failure.exit == exit::DENIED => return Err(failure),
-            // The other pools cost money too. The report names this one.
+            // Continue with the other pools, which cost money too. The final report names this
+            // pool.
             Err(failure) => say(&format!("warning: cannot stop pool {name}: {}", failure.message)),
         }
     }
-    let (survey, code) = await_empty(session, args).await?;
-    session.show(&survey.report(&sizes))?;
-    if code == exit::TIMED_OUT {
+    let (survey, exit_code) = await_empty(session, args).await?;
+    session.show(&survey.report(&previous_sizes))?;
+    if exit_code == exit::TIMED_OUT {
         let message = format!("timed out after {}: {}", args.timeout, survey.summary());
-        return Err(Failure::new(code, message, "repeat the command to keep waiting"));
+        return Err(Failure::new(exit_code, message, "repeat the command to keep waiting"));
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
-/// The managed pools that the command is about, and their machines.
+/// Fetches the managed pools that the arguments select, and their machines.
 async fn current(
     session: &Session,
     args: &StopPoolsArgs,
 ) -> Result<(Vec<v1::Pool>, Vec<v1::Machine>), Failure> {
     let mut pools = pools::all(&session.client).await?;
     pools.retain(|pool| pool.managed.is_some() && (args.all || args.pools.contains(&pool.name)));
-    let mut machines = scale::list(&session.client, "", false).await?.rows;
+    let include_deleted = false;
+    let all_pools = "";
+    let mut machines = scale::list(&session.client, all_pools, include_deleted).await?.rows;
     machines.retain(|machine| pools.iter().any(|pool| pool.name == machine.pool));
     Ok((pools, machines))
 }
@@ -78,7 +84,7 @@ fn settings_of(pool: &v1::Pool) -> Option<&v1::Provisioning> {
     pool.managed.as_ref()?.settings.as_ref()
 }
 
-/// Prints what the command will do. Returns whether that changes anything.
+/// Prints what the command will do. Returns false, and prints nothing, if it will change nothing.
 fn announce(args: &StopPoolsArgs, pools: &[v1::Pool], machines: &[v1::Machine]) -> bool {
     let can_grow = pools.iter().filter_map(settings_of).any(|settings| settings.max > 0);
     if !can_grow && machines.iter().all(|machine| machine.state() == MachineState::Deleting) {
@@ -92,18 +98,21 @@ fn announce(args: &StopPoolsArgs, pools: &[v1::Pool], machines: &[v1::Machine]) 
         machines.iter().filter_map(machines::loss).for_each(|loss| say(&loss));
         say("all other data on their disks will be lost too, including that of file servers");
     } else {
-        let (kept, leaving): (Vec<_>, Vec<_>) = machines.iter().partition(|one| vm::is_kept(one));
-        for v1::Machine { name, .. } in kept {
+        let (kept_machines, leaving_machines): (Vec<_>, Vec<_>) =
+            machines.iter().partition(|machine| vm::is_kept(machine));
+        for v1::Machine { name, .. } in kept_machines {
             say(&format!(
                 "warning: machine {name} is kept for its data, and runs jobs until it has saved it"
             ));
         }
-        let jobs: BTreeSet<u64> = leaving.iter().flat_map(|one| &one.job_ids).copied().collect();
-        if !jobs.is_empty() {
-            say(&scale::fate(&Vec::from_iter(jobs), provisioning::running(args.running)));
+        let job_ids: BTreeSet<u64> =
+            leaving_machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
+        if !job_ids.is_empty() {
+            say(&scale::fate(&Vec::from_iter(job_ids), provisioning::running(args.running)));
         }
         say("each machine saves its outputs and logs first, and is kept if it cannot");
-        for machine in machines.iter().filter(|one| one.state() == MachineState::Unhealthy) {
+        for machine in machines.iter().filter(|machine| machine.state() == MachineState::Unhealthy)
+        {
             say(&format!(
                 "warning: machine {} is unhealthy; if it stays unreachable after a reboot, it is \
                  deleted with its outputs and logs",
@@ -115,56 +124,63 @@ fn announce(args: &StopPoolsArgs, pools: &[v1::Pool], machines: &[v1::Machine]) 
     true
 }
 
-/// Sets a pool's size to zero. The way back is printed immediately, in case of an interruption.
+/// Sets a pool's size to zero. Prints the undo command immediately, in case this process is
+/// interrupted.
 async fn close(
     session: &Session,
     args: &StopPoolsArgs,
     name: &str,
 ) -> Result<PreviousSize, Failure> {
     // The settings may have changed while the command waited for confirmation.
-    let old = settings_of(&pools::get_pool(session, name).await?).cloned().unwrap_or_default();
-    let running = provisioning::running(args.running).into();
-    let settings = v1::Provisioning { min: 0, max: 0, running, ..old.clone() };
-    if settings != old {
-        pools::configure(session, name, &settings, 0).await?;
+    let old_settings =
+        settings_of(&pools::get_pool(session, name).await?).cloned().unwrap_or_default();
+    let running_policy = provisioning::running(args.running).into();
+    let settings =
+        v1::Provisioning { min: 0, max: 0, running: running_policy, ..old_settings.clone() };
+    if settings != old_settings {
+        let initial_count = 0;
+        pools::configure(session, name, &settings, initial_count).await?;
     }
-    let size = PreviousSize { pool: name.into(), min: old.min, max: old.max };
-    say(&match size.undo() {
-        Some(undo) => format!("pool {name} is stopping; to undo: {undo}"),
+    let previous_size =
+        PreviousSize { pool: name.into(), min: old_settings.min, max: old_settings.max };
+    say(&match previous_size.undo() {
+        Some(undo_command) => format!("pool {name} is stopping; to undo: {undo_command}"),
         None => {
             format!("pool {name} already has a maximum of 0; `yard audit` has its earlier size")
         }
     });
-    Ok(size)
+    Ok(previous_size)
 }
 
-/// Waits for as long as that can help. Returns the last survey, and the exit code.
+/// Waits until no VM remains, progress stalls, or `--timeout` expires. Returns the last survey of
+/// the remaining VMs, and the exit code.
 async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey, u8), Failure> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     let timeout = Duration::from_millis(args.timeout.ms());
-    let mut last_progress = started;
+    let mut last_progress_at = started_at;
     let mut interval = POLL_INTERVAL;
-    let mut shown = String::new();
-    let mut reported = BTreeSet::new();
+    let mut last_line = String::new();
+    let mut reported_vms = BTreeSet::new();
     loop {
-        let is_late = started.elapsed() >= timeout;
+        let is_timed_out = started_at.elapsed() >= timeout;
         if args.force {
             delete_machines(session, args).await?;
         }
         let (pools, machines) = current(session, args).await?;
         let mut survey = Survey::of_pools(&pools, &machines);
-        if is_late || survey.outlook() != Some(Outlook::InProgress) {
+        if is_timed_out || survey.outlook() != Some(Outlook::InProgress) {
+            // With `--all`, the list of providers stays empty, which selects all of them.
             let providers = pools.iter().filter_map(settings_of).filter(|_| !args.all);
             let providers = providers.map(|settings| settings.provider.clone()).collect();
-            let lists = unknown_vms::list(session, providers).await?;
-            survey.add_listed(&lists, |vm| is_selected(args, vm));
-            if lists.is_empty() {
+            let vm_lists = unknown_vms::list(session, providers).await?;
+            survey.add_listed(&vm_lists, |vm| is_selected(args, vm));
+            if vm_lists.is_empty() {
                 say("warning: the cluster has no provider, so no cloud was checked for VMs");
             }
-            let vms = lists.iter().flat_map(|list| &list.vms);
-            for other in vms.filter(|vm| vm.unknown && !is_selected(args, vm)) {
-                if reported.insert(other.name.clone()) {
-                    let name = text::harmless(&other.name);
+            let vms = vm_lists.iter().flat_map(|list| &list.vms);
+            for other_vm in vms.filter(|vm| vm.unknown && !is_selected(args, vm)) {
+                if reported_vms.insert(other_vm.name.clone()) {
+                    let name = text::harmless(&other_vm.name);
                     say(&format!("warning: unknown VM {name} of another pool still exists"));
                 }
             }
@@ -172,50 +188,51 @@ async fn await_empty(session: &Session, args: &StopPoolsArgs) -> Result<(Survey,
         } else {
             interval = POLL_INTERVAL;
         }
-        let stalled = last_progress.elapsed();
+        let stalled_for = last_progress_at.elapsed();
         match survey.outlook() {
             None => return Ok((survey, 0)),
-            Some(Outlook::InProgress) => last_progress = Instant::now(),
-            Some(Outlook::Doubtful) if stalled < DOUBTFUL_TIMEOUT => {}
-            Some(Outlook::Blocked) if stalled < BLOCKED_TIMEOUT => {}
+            Some(Outlook::InProgress) => last_progress_at = Instant::now(),
+            Some(Outlook::Doubtful) if stalled_for < DOUBTFUL_TIMEOUT => {}
+            Some(Outlook::Blocked) if stalled_for < BLOCKED_TIMEOUT => {}
             Some(Outlook::Doubtful | Outlook::Blocked) => return Ok((survey, exit::REFUSED)),
         }
-        if is_late {
+        if is_timed_out {
             return Ok((survey, exit::TIMED_OUT));
         }
         let line = survey.progress();
-        if line != shown {
+        if line != last_line {
             say(&line);
-            shown = line;
+            last_line = line;
         }
-        sleep(interval.min(timeout.saturating_sub(started.elapsed()))).await;
+        sleep(interval.min(timeout.saturating_sub(started_at.elapsed()))).await;
     }
 }
 
-/// Whether the command is about a VM. An unknown VM has no pool, but is named after one.
+/// Whether a VM belongs to a selected pool. An unknown VM has no pool, but is named after one.
 fn is_selected(args: &StopPoolsArgs, vm: &v1::Vm) -> bool {
     let is_of_pool = |pool: &String| *pool == vm.pool || (vm.unknown && is_named_after(vm, pool));
     args.all || args.pools.iter().any(is_of_pool)
 }
 
-/// Whether a VM's name may derive from a pool's. That drops punctuation, and may add a prefix to
-/// the pool's name or shorten it.
+/// Whether a VM's name may have been generated from a pool's name. The generator drops punctuation,
+/// and may shorten the pool's name or prefix it with `vm`.
 fn is_named_after(vm: &v1::Vm, pool: &str) -> bool {
-    let letters =
+    let normalize =
         |name: &str| name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "");
-    let stem = letters(vm.name.rsplit_once('-').map_or("", |(stem, _)| stem));
-    let pool = letters(pool);
+    let stem = normalize(vm.name.rsplit_once('-').map_or("", |(stem, _)| stem));
+    let pool = normalize(pool);
     pool.starts_with(&stem) || stem.strip_prefix("vm").is_some_and(|rest| pool.starts_with(rest))
 }
 
-/// Deletes the machines without draining them.
+/// Deletes the machines of the stopped pools without draining them.
 async fn delete_machines(session: &Session, args: &StopPoolsArgs) -> Result<(), Failure> {
     let (pools, machines) = current(session, args).await?;
-    // A pool that can grow would replace them.
-    let stopped = pools.iter().filter(|pool| settings_of(pool).is_some_and(|set| set.max == 0));
-    let stopped: BTreeSet<&str> = stopped.map(|pool| &*pool.name).collect();
+    // Skip pools that can still grow: they would replace the deleted machines.
+    let stopped_pools =
+        pools.iter().filter(|pool| settings_of(pool).is_some_and(|settings| settings.max == 0));
+    let stopped_pools: BTreeSet<&str> = stopped_pools.map(|pool| &*pool.name).collect();
     for machine in machines {
-        if machine.state() != MachineState::Deleting && stopped.contains(&*machine.pool) {
+        if machine.state() != MachineState::Deleting && stopped_pools.contains(&*machine.pool) {
             let request = v1::RemoveMachineRequest {
                 machine: machine.name,
                 force: true,

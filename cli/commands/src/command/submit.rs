@@ -1,4 +1,4 @@
-//! `submit`, and the steps that `run` shares with it.
+//! `yard submit`, and the steps that `yard run` shares with it.
 
 use crate::args::{Global, SubmissionArgs, SubmitArgs, typos};
 use crate::failure::{Failure, exit};
@@ -16,126 +16,137 @@ use yard_sdk::draft::{self, PreparedJob, UncheckedJob};
 use yard_sdk::submit::{report_prices, report_warnings, send, send_request};
 use yard_sdk::{Error, ErrorKind};
 
-/// Reads and checks a job.
+/// Builds a job from its file and flags, and validates it.
 pub(crate) async fn prepare(
     global: &Global,
-    source: &SubmissionArgs,
+    args: &SubmissionArgs,
 ) -> Result<PreparedJob, Failure> {
-    let prepared = check(global, read(source)?).await?;
-    let flags = &source.fields;
-    let sizes = [&flags.nodes, &flags.gpus, &flags.cpus, &flags.memory];
-    if !prepared.spec.any_of.is_empty() && sizes.iter().any(|flag| flag.is_some()) {
+    let prepared = check(global, read(args)?).await?;
+    let flags = &args.fields;
+    let size_flags = [&flags.nodes, &flags.gpus, &flags.cpus, &flags.memory];
+    if !prepared.spec.any_of.is_empty() && size_flags.iter().any(|flag| flag.is_some()) {
         say("warning: --nodes, --gpus, --cpus and --memory do not apply to the entries of any_of");
     }
     Ok(prepared)
 }
 
-/// The first half of [`prepare`].
-pub(super) fn read(source: &SubmissionArgs) -> Result<UncheckedJob, Failure> {
-    let job = draft::read_with(&source.source(), |path| input::read(path, JOB_FILE_BYTES_MAX));
+/// Builds a job from its file and flags, without validating it.
+pub(super) fn read(args: &SubmissionArgs) -> Result<UncheckedJob, Failure> {
+    let job = draft::read_with(&args.source(), |path| input::read(path, JOB_FILE_BYTES_MAX));
     job.map_err(Failure::from).map_err(|failure| match failure.exit {
-        exit::NOT_FOUND => Failure { hint: typos::missing_file(source, &failure), ..failure },
+        exit::NOT_FOUND => Failure { hint: typos::missing_file(args, &failure), ..failure },
         _ => failure,
     })
 }
 
-/// The second half of [`prepare`].
+/// Validates a job, and prints its notes. Connects to the cluster only if validation needs it.
 pub(super) async fn check(global: &Global, job: UncheckedJob) -> Result<PreparedJob, Failure> {
     let prepared = yard_sdk::submit::prepare(job, || connect(global)).await?;
     prepared.unchecked.notes().for_each(|note| say(&format!("note: {note}")));
     Ok(prepared)
 }
 
-/// Prints the job with every default. A coordinator checks it too, if there is one.
-pub(crate) async fn dry_run(global: &Global, source: &SubmissionArgs) -> Result<u8, Failure> {
-    let mut prepared = prepare(global, source).await?;
-    let scanned = yard_sdk::submit::scan(&prepared);
-    let asked = async {
+/// Prints the job with all defaults filled in. If a coordinator is reachable, it validates the job
+/// too.
+pub(crate) async fn dry_run(global: &Global, args: &SubmissionArgs) -> Result<u8, Failure> {
+    let mut prepared = prepare(global, args).await?;
+    let code_scan = yard_sdk::submit::scan(&prepared);
+    let remote_check = async {
         let cluster = connect(global).await?;
-        send_request(&cluster, &prepared, scanned.clone()?.as_ref(), true).await
+        let is_dry_run = true;
+        send_request(&cluster, &prepared, code_scan.clone()?.as_ref(), is_dry_run).await
     };
-    let answer = asked.await;
-    let warnings = match answer {
-        Ok(answer) => {
-            print_isolation(&answer);
-            report_prices(print_notice, &answer);
-            let spec = JobSpec::from_json(&answer.canonical_spec).ok();
-            if let Some(spec) = spec.as_ref().filter(|it| it.workspace != prepared.spec.workspace) {
+    let result = remote_check.await;
+    let warnings = match result {
+        Ok(response) => {
+            print_isolation(&response);
+            report_prices(print_notice, &response);
+            let spec = JobSpec::from_json(&response.canonical_spec).ok();
+            if let Some(spec) =
+                spec.as_ref().filter(|spec| spec.workspace != prepared.spec.workspace)
+            {
                 prepared = prepared.in_workspace(spec.workspace.as_str())?;
             }
-            let there = spec.and_then(|it| it.image.clone());
-            if let Some(image) = there.filter(|_| prepared.spec.image.is_none()) {
+            let resolved_image = spec.and_then(|spec| spec.image.clone());
+            if let Some(image) = resolved_image.filter(|_| prepared.spec.image.is_none()) {
                 let image = image.reference;
                 say(&format!(
                     "note: the job uses its pool's image, {image}; to run without one, set \
                      image: host"
                 ));
             }
-            answer.warnings
+            response.warnings
         }
         Err(Error { kind: ErrorKind::Unreachable, message, .. }) => {
             say(&format!("note: validated locally only, not by a coordinator: {message}"));
             // A job file may be checked on a machine that does not have its code.
-            let warning =
-                |it: Error| v1::Warning { message: it.message, fix: it.fix, ..Default::default() };
-            scanned.clone().err().map(warning).into_iter().collect()
+            let to_warning = |error: Error| v1::Warning {
+                message: error.message,
+                fix: error.fix,
+                ..Default::default()
+            };
+            code_scan.clone().err().map(to_warning).into_iter().collect()
         }
         Err(error) => return Err(error.into()),
     };
-    let code = scanned.ok().flatten();
-    report_warnings(print_notice, &prepared, code.as_deref(), &warnings, source.strict)?;
-    // As YAML, people read where each value came from; that is known here alone.
+    let bundle = code_scan.ok().flatten();
+    report_warnings(print_notice, &prepared, bundle.as_deref(), &warnings, args.strict)?;
+    // The text form is already YAML, with comments on the origin of each value. The generic YAML
+    // renderer would lose those comments.
     let format = match global.output.unwrap_or_default() {
         Format::Yaml => Format::Table,
-        other => other,
+        other_format => other_format,
     };
-    let listing = code.as_deref().map(CodeBundle::listing).unwrap_or_default();
+    let listing = bundle.as_deref().map(CodeBundle::listing).unwrap_or_default();
     let text = format!("{}{listing}", prepared.resolved);
     let item =
-        view::submission::dry_run(&prepared.spec, code.as_deref().map(CodeBundle::value), text);
+        view::submission::dry_run(&prepared.spec, bundle.as_deref().map(CodeBundle::value), text);
     put(&item.render(format))?;
     Ok(0)
 }
 
-/// Shows what the scheduler would do with a job.
+/// Shows when and where the scheduler would start a job, without submitting it.
 pub(crate) async fn plan(
     session: &Session,
     global: &Global,
-    source: &SubmissionArgs,
+    args: &SubmissionArgs,
 ) -> Result<u8, Failure> {
-    let prepared = prepare(global, source).await?;
-    let code = yard_sdk::submit::scan(&prepared)?;
-    let answer = send_request(session, &prepared, code.as_ref(), true).await?;
-    report_prices(print_notice, &answer);
-    report_warnings(print_notice, &prepared, code.as_deref(), &answer.warnings, source.strict)?;
-    let too_old =
+    let prepared = prepare(global, args).await?;
+    let bundle = yard_sdk::submit::scan(&prepared)?;
+    let is_dry_run = true;
+    let response = send_request(session, &prepared, bundle.as_ref(), is_dry_run).await?;
+    report_prices(print_notice, &response);
+    report_warnings(print_notice, &prepared, bundle.as_deref(), &response.warnings, args.strict)?;
+    let too_old_error =
         || Error::invalid("the coordinators cannot plan a job", "upgrade them to 0.9.0 or later");
-    session.show(&view::start::plan(prepared.spec.name(), answer.plan.ok_or_else(too_old)?))?;
+    session
+        .show(&view::start::plan(prepared.spec.name(), response.plan.ok_or_else(too_old_error)?))?;
     if prepared.spec.array.is_some() || prepared.spec.sweep.is_some() {
         say("note: the start and the nodes are those of the first task; others may start later");
     }
     Ok(0)
 }
 
-/// Submits a job, and prints its id.
+/// Submits a job, and prints its id. With `--wait`, also waits until the job finishes.
 pub(crate) async fn submit(
     session: &Session,
     args: &SubmitArgs,
     prepared: &PreparedJob,
 ) -> Result<u8, Failure> {
-    let answer = send(session, prepared, args.submit.strict).await?;
-    print_isolation(&answer);
-    session.show(&view::submission::submitted(&answer))?;
+    let response = send(session, prepared, args.submit.strict).await?;
+    print_isolation(&response);
+    session.show(&view::submission::submitted(&response))?;
     if args.wait {
-        return super::wait::wait_and_warn(session, &[answer.job_id], false, None).await;
+        let wait_for_any = false;
+        return super::wait::wait_and_warn(session, &[response.job_id], wait_for_any, None).await;
     }
     Ok(0)
 }
 
-/// Says to a person what becomes of the ranks of a machine that is cut off.
-fn print_isolation(answer: &v1::SubmitResponse) {
-    let bound = view::isolation::bound(answer.isolation, answer.cut_off_ms);
-    if let Some(bound) = bound.filter(|_| std::io::stderr().is_terminal()) {
-        say(&format!("isolation: {bound}"));
+/// On a terminal, prints what happens to the job's ranks on a partitioned node.
+fn print_isolation(response: &v1::SubmitResponse) {
+    let description = view::isolation::bound(response.isolation, response.cut_off_ms);
+    if let Some(description) = description.filter(|_| std::io::stderr().is_terminal()) {
+        say(&format!("isolation: {description}"));
     }
 }

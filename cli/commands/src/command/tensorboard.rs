@@ -22,100 +22,113 @@ use yard_sdk::select::{self, JobRef, SelectedJob, Selector};
 
 const REFRESH: Duration = Duration::from_secs(5);
 const FILE: &str = "events.out.tfevents.0.yard";
+/// The workspace filter that matches every workspace.
+const ALL_WORKSPACES: &str = "";
 
-/// The event files of some jobs.
+/// Writes the metrics of the selected jobs to TensorBoard event files.
 struct Export<'a> {
     session: &'a Session,
     directory: &'a Path,
-    /// Their later jobs are added too.
+    /// The selected experiments. Jobs that are added to them later are exported too.
     experiments: Vec<&'a str>,
+    /// The exported jobs with their readers, by job selector.
     jobs: BTreeMap<String, (v1::Job, MetricReader)>,
+    /// The number of metric points written so far.
     points: u64,
 }
 
+/// Runs `yard tensorboard`. With `--export`, only writes the event files.
 pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Result<u8, Failure> {
-    let failed = |error: io::Error| Failure::local(&error, "");
-    let private = fs::Permissions::from_mode(0o700);
-    let temporary = tempfile::Builder::new().permissions(private).tempdir().map_err(failed)?;
-    let directory = args.export.as_deref().unwrap_or(temporary.path());
+    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let owner_only = fs::Permissions::from_mode(0o700);
+    let temp_dir =
+        tempfile::Builder::new().permissions(owner_only).tempdir().map_err(to_failure)?;
+    let directory = args.export.as_deref().unwrap_or(temp_dir.path());
     if fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::usage(
             format!("{} is not empty", directory.display()),
             "name a new directory",
         ));
     }
-    let mut export =
+    let mut exporter =
         Export { session, directory, experiments: Vec::new(), jobs: BTreeMap::new(), points: 0 };
     for name in &args.runs {
-        export.select(name).await?;
+        exporter.select(name).await?;
     }
-    export.update().await?;
-    export.jobs.values().for_each(|(_, reader)| warn(&reader.warnings));
+    exporter.update().await?;
+    exporter.jobs.values().for_each(|(_, reader)| warn(&reader.warnings));
     say(&format!(
         "exported {} of {}",
-        count(export.points, "value"),
-        count(export.jobs.len() as u64, "job")
+        count(exporter.points, "value"),
+        count(exporter.jobs.len() as u64, "job")
     ));
     if args.export.is_some() {
         return Ok(0);
     }
-    let mut interrupt = super::run::interrupts()?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let started = Command::new("tensorboard")
+    let mut interrupts = super::run::interrupts()?;
+    let mut terminations = signal(SignalKind::terminate()).map_err(to_failure)?;
+    let spawn_result = Command::new("tensorboard")
         .arg("--logdir")
         .arg(directory)
         .args(&args.arguments)
         .kill_on_drop(true)
         .spawn();
     let hint = "install it on this machine: pip install tensorboard";
-    let mut program = started.map_err(|error| {
+    let mut child = spawn_result.map_err(|error| {
         Failure::new(exit::REFUSED, format!("cannot run tensorboard: {error}"), hint)
     })?;
     tokio::select! {
-        status = program.wait() => Ok(status.map_err(failed)?.code().map_or(1, |code| code as u8)),
-        _ = interrupt.recv() => Ok(0),
-        _ = terminate.recv() => Ok(0),
-        never = export.follow() => match never {},
+        status = child.wait() => {
+            let exit_code = status.map_err(to_failure)?.code();
+            Ok(exit_code.map_or(exit::REFUSED, |code| code as u8))
+        }
+        _ = interrupts.recv() => Ok(0),
+        _ = terminations.recv() => Ok(0),
+        never = exporter.follow() => match never {},
     }
 }
 
 impl<'a> Export<'a> {
-    /// A name is that of an experiment if there is one, and otherwise that of a job.
-    async fn select(&mut self, text: &'a str) -> Result<(), Failure> {
-        let Selector { job, tasks, is_best } = select::parse(text)?;
-        let is_name = matches!(job, JobRef::Name(_)) && tasks.is_empty() && !is_best;
-        if is_name && !jobs_named(self.session, text, "").await?.is_empty() {
-            self.experiments.push(text);
+    /// Selects the experiment that `selector` names if there is one, and otherwise the job.
+    async fn select(&mut self, selector: &'a str) -> Result<(), Failure> {
+        let Selector { job, tasks, is_best } = select::parse(selector)?;
+        let is_plain_name = matches!(job, JobRef::Name(_)) && tasks.is_empty() && !is_best;
+        if is_plain_name && !jobs_named(self.session, selector, ALL_WORKSPACES).await?.is_empty() {
+            self.experiments.push(selector);
             return Ok(());
         }
-        let chosen = select::resolve_one(self.session, text).await?;
-        let job = self.session.client.job(v1::GetJobRequest { job_id: chosen.job }).await?.job;
-        self.add(chosen, job.unwrap_or_default());
+        let selected = select::resolve_one(self.session, selector).await?;
+        let job = self.session.client.job(v1::GetJobRequest { job_id: selected.job }).await?.job;
+        self.add(selected, job.unwrap_or_default());
         Ok(())
     }
 
-    fn add(&mut self, chosen: SelectedJob, job: v1::Job) {
-        let entry = self.jobs.entry(chosen.to_string());
-        entry.or_insert_with(|| (job, MetricReader::new(self.session, chosen, Default::default())));
+    fn add(&mut self, selected: SelectedJob, job: v1::Job) {
+        let entry = self.jobs.entry(selected.to_string());
+        entry.or_insert_with(|| {
+            (job, MetricReader::new(self.session, selected, Default::default()))
+        });
     }
 
+    /// Exports new points periodically. Repeats of the same error are printed only once.
     async fn follow(&mut self) -> Infallible {
-        let mut problem = None;
+        let mut last_problem = None;
         loop {
             tokio::time::sleep(REFRESH).await;
-            let new = self
+            let problem = self
                 .update()
                 .await
                 .err()
-                .map(|it| format!("cannot update the metrics: {}", it.message));
-            warn(new.iter().filter(|_| new != problem));
-            problem = new;
+                .map(|failure| format!("cannot update the metrics: {}", failure.message));
+            warn(problem.iter().filter(|_| problem != last_problem));
+            last_problem = problem;
         }
     }
 
+    /// Adds the new jobs of the experiments, and appends all new points to the event files.
     async fn update(&mut self) -> Result<(), Failure> {
         for name in self.experiments.clone() {
-            for job in jobs_named(self.session, name, "").await? {
+            for job in jobs_named(self.session, name, ALL_WORKSPACES).await? {
                 self.add(SelectedJob { job: job.id, tasks: Vec::new() }, job);
             }
         }
@@ -133,11 +146,12 @@ impl<'a> Export<'a> {
     }
 }
 
+/// Appends a series to the event file of its job, or of its task in an array.
 fn append(root: &Path, job: &v1::Job, series: &v1::MetricSeries) -> io::Result<()> {
-    let mut run = root.join(format!("{}-{}", job.id, job.name.replace('/', "_")));
-    run.extend(job.is_array.then(|| format!("task-{}", series.task)));
-    fs::create_dir_all(&run)?;
-    let mut file = File::options().append(true).create(true).open(run.join(FILE))?;
+    let mut run_directory = root.join(format!("{}-{}", job.id, job.name.replace('/', "_")));
+    run_directory.extend(job.is_array.then(|| format!("task-{}", series.task)));
+    fs::create_dir_all(&run_directory)?;
+    let mut file = File::options().append(true).create(true).open(run_directory.join(FILE))?;
     let mut bytes = if file.metadata()?.len() == 0 { tfevents::file_header() } else { Vec::new() };
     for point in &series.points {
         bytes.extend(tfevents::scalar_record(&series.name, point.step, point.wall_ms, point.value));

@@ -1,4 +1,4 @@
-//! `top`: what running jobs use.
+//! `yard top`: shows the resource usage of running jobs.
 
 use crate::args::TopArgs;
 use crate::failure::Failure;
@@ -11,31 +11,32 @@ use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::select::resolve;
 
-/// Between two looks.
+/// The time between two refreshes of the table.
 const EVERY: Duration = Duration::from_secs(2);
-/// Clears a terminal.
+/// The escape sequence that clears a terminal's screen.
 pub(super) const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Shows it once; on a terminal again and again, until Ctrl-C.
+/// Runs `yard top`. On a terminal, refreshes the table until Ctrl-C; otherwise prints it once.
 pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure> {
-    let chosen =
+    let selected_jobs =
         if args.jobs.is_empty() { Vec::new() } else { resolve(session, &args.jobs).await? };
-    let jobs: Result<Vec<u64>, _> = chosen.iter().map(|one| one.whole("top")).collect();
-    let request = v1::LatestSamplesRequest { job_ids: jobs?, all_users: args.all_users };
+    let job_ids: Result<Vec<u64>, _> =
+        selected_jobs.iter().map(|selected| selected.whole("top")).collect();
+    let request = v1::LatestSamplesRequest { job_ids: job_ids?, all_users: args.all_users };
     let is_table = matches!(session.format, Format::Table | Format::Wide);
     if args.once || !is_table || !terminal::is_there() {
-        let answer = session.client.samples(request).await?;
-        session.list(&view::top::listing(&answer.samples, args.nodes))?;
-        remarks(&answer).iter().for_each(|remark| say(remark));
+        let response = session.client.samples(request).await?;
+        session.list(&view::top::listing(&response.samples, args.nodes))?;
+        remarks(&response).iter().for_each(|note| say(note));
         return Ok(0);
     }
     let mut interrupts = super::run::interrupts()?;
     loop {
-        let answer = session.client.samples(request.clone()).await?;
-        let table = view::top::listing(&answer.samples, args.nodes).render(session.format);
-        let remarks: String =
-            remarks(&answer).into_iter().map(|remark| format!("{remark}\n")).collect();
-        put(&format!("{CLEAR}{table}{remarks}"))?;
+        let response = session.client.samples(request.clone()).await?;
+        let table = view::top::listing(&response.samples, args.nodes).render(session.format);
+        let footer: String =
+            remarks(&response).into_iter().map(|note| format!("{note}\n")).collect();
+        put(&format!("{CLEAR}{table}{footer}"))?;
         tokio::select! {
             () = tokio::time::sleep(EVERY) => {}
             _ = interrupts.recv() => return Ok(0),
@@ -43,15 +44,15 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure
     }
 }
 
-/// What the rows do not say.
-fn remarks(answer: &v1::LatestSamplesResponse) -> Vec<String> {
-    let mut remarks = Vec::new();
-    if !answer.missing_nodes.is_empty() {
-        let nodes = answer.missing_nodes.join(", ");
-        remarks.push(format!("note: no response from {nodes}"));
+/// Notes about rows that are missing from the table.
+fn remarks(response: &v1::LatestSamplesResponse) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !response.missing_nodes.is_empty() {
+        let nodes = response.missing_nodes.join(", ");
+        notes.push(format!("note: no response from {nodes}"));
     }
-    if answer.more {
-        remarks.push("note: the list is truncated; name the jobs to show".to_string());
+    if response.more {
+        notes.push("note: the list is truncated; name the jobs to show".to_string());
     }
-    remarks
+    notes
 }

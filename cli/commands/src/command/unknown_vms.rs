@@ -1,4 +1,4 @@
-//! VMs that have the cluster's tag but no record: listing them, and deleting one by its name.
+//! Lists and deletes unknown VMs: those that have the cluster's tag, but no record in its state.
 
 use super::scale::Progress;
 use crate::failure::{Failure, exit};
@@ -11,11 +11,11 @@ use yard_present::view::doctor::Finding;
 use yard_present::view::teardown::Survey;
 use yard_proto::v1;
 
-/// How long a provider may take to confirm and report a VM that it has just listed.
+/// How long a provider may take to confirm that a listed VM is unknown, and report it as such.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time between two requests for the reported VMs.
+/// The time between two polls of the unknown VMs that providers have reported to the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The time between two requests to the cloud.
+/// The time between two requests that make a provider query its cloud.
 const CLOUD_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A VM that the cluster has no record of.
@@ -24,13 +24,14 @@ pub(super) struct UnknownVm {
     pub(super) provider: String,
 }
 
-/// The VMs of these providers, or of all providers if none is named.
+/// Lists all VMs of `providers`, or of every provider if that is empty. With coordinators that lack
+/// this call, returns only the unknown VMs that were reported earlier.
 pub(super) async fn list(
     session: &Session,
     providers: Vec<String>,
 ) -> Result<Vec<v1::ProviderVms>, Failure> {
     match session.client.vms(v1::ListVmsRequest { providers: providers.clone() }).await {
-        Ok(answer) => return Ok(answer.providers),
+        Ok(response) => return Ok(response.providers),
         Err(ClientError::Refused(refusal)) if refusal.status == yard_client::UNIMPLEMENTED => {}
         Err(error) => return Err(error.into()),
     }
@@ -39,39 +40,40 @@ pub(super) async fn list(
         service.kind() == v1::ServiceKind::Provider
             && (providers.is_empty() || providers.contains(&service.name))
     });
-    let unknown = |name| v1::Vm { name, unknown: true, ..Default::default() };
-    let reported = services.into_iter().map(|service| v1::ProviderVms {
+    let unknown_vm = |name| v1::Vm { name, unknown: true, ..Default::default() };
+    let vm_lists = services.into_iter().map(|service| v1::ProviderVms {
         provider: service.name,
-        vms: service.unknown_machines.into_iter().map(unknown).collect(),
+        vms: service.unknown_machines.into_iter().map(unknown_vm).collect(),
         error: "the coordinators cannot ask it before version 0.11.0".into(),
     });
-    Ok(reported.collect())
+    Ok(vm_lists.collect())
 }
 
 /// The VMs of a provider that no existing pool accounts for.
 #[derive(Default)]
 pub(super) struct Leftovers {
-    /// Whether any is known to exist.
+    /// Whether at least one such VM is known to exist.
     pub(super) exist: bool,
-    /// Each of them, and why there may be more.
+    /// Findings that name these VMs, or explain why the list may be incomplete.
     pub(super) findings: Vec<Finding>,
 }
 
-/// Asks a provider for its leftover VMs.
+/// Queries a provider for its leftover VMs.
 pub(super) async fn leftovers(session: &Session, provider: &str) -> Result<Leftovers, Failure> {
-    let mut lists = list(session, vec![provider.into()]).await?;
-    // The request has made the provider check again the VMs that are only on record.
-    if lists.iter().any(|list| list.error.is_empty() && list.vms.iter().any(|vm| !vm.listed)) {
+    let mut vm_lists = list(session, vec![provider.into()]).await?;
+    // The request makes the provider recheck VMs that are on record but no longer listed by the
+    // cloud. Wait for that result, and list again.
+    if vm_lists.iter().any(|list| list.error.is_empty() && list.vms.iter().any(|vm| !vm.listed)) {
         sleep(CLOUD_INTERVAL).await;
-        lists = list(session, vec![provider.into()]).await?;
+        vm_lists = list(session, vec![provider.into()]).await?;
     }
     let mut survey = Survey::default();
-    survey.add_listed(&lists, |vm| vm.pool.is_empty());
-    let exist = lists.iter().flat_map(|list| &list.vms).any(|vm| vm.pool.is_empty());
-    Ok(Leftovers { exist, findings: survey.findings() })
+    survey.add_listed(&vm_lists, |vm| vm.pool.is_empty());
+    let has_vms = vm_lists.iter().flat_map(|list| &list.vms).any(|vm| vm.pool.is_empty());
+    Ok(Leftovers { exist: has_vms, findings: survey.findings() })
 }
 
-/// Prints those VMs as warnings.
+/// Prints a warning about each leftover VM of a provider.
 pub(super) async fn warn(session: &Session, provider: &str) {
     match leftovers(session, provider).await {
         Ok(leftovers) => print(&leftovers.findings),
@@ -88,16 +90,17 @@ pub(super) fn print(findings: &[Finding]) {
     }
 }
 
-/// The unknown VM with a name, once its provider has reported it.
+/// Finds the unknown VM with this name. Waits up to [`REPORT_TIMEOUT`] for its provider to report
+/// it, because only a reported VM can be deleted.
 ///
 /// # Errors
-/// If the cluster cannot have created that VM.
+/// If the VM's name shows that the cluster did not create it.
 pub(super) async fn find(session: &Session, name: &str) -> Result<Option<UnknownVm>, Failure> {
-    let lists = list(session, Vec::new()).await?;
-    let found = lists.iter().find_map(|list| {
+    let vm_lists = list(session, Vec::new()).await?;
+    let provider_and_vm = vm_lists.iter().find_map(|list| {
         Some((&list.provider, list.vms.iter().find(|vm| vm.unknown && vm.name == name)?))
     });
-    let Some((provider, vm)) = found else { return Ok(None) };
+    let Some((provider, vm)) = provider_and_vm else { return Ok(None) };
     if vm.foreign {
         return Err(Failure::new(
             exit::REFUSED,
@@ -108,14 +111,14 @@ pub(super) async fn find(session: &Session, name: &str) -> Result<Option<Unknown
             "delete it, or remove its tag, with the cloud's tools",
         ));
     }
-    let started = Instant::now();
-    while !is_reported(session, name).await? && started.elapsed() < REPORT_TIMEOUT {
+    let started_at = Instant::now();
+    while !is_reported(session, name).await? && started_at.elapsed() < REPORT_TIMEOUT {
         sleep(POLL_INTERVAL).await;
     }
     Ok(Some(UnknownVm { name: name.into(), provider: provider.clone() }))
 }
 
-/// Has the provider delete an unknown VM.
+/// Requests that the provider delete an unknown VM.
 pub(super) async fn delete(session: &Session, vm: &UnknownVm) -> Result<(), Failure> {
     let UnknownVm { name, provider } = vm;
     let request =
@@ -137,14 +140,14 @@ pub(super) async fn await_deleted(
 ) -> Result<(), Failure> {
     let name = &vm.name;
     let mut line = format!("{name}: waiting while it is deleting");
-    let mut asked = Instant::now();
+    let mut last_cloud_poll_at = Instant::now();
     while is_reported(session, name).await? {
-        if asked.elapsed() >= CLOUD_INTERVAL {
+        if last_cloud_poll_at.elapsed() >= CLOUD_INTERVAL {
             let mut survey = Survey::default();
-            let lists = list(session, vec![vm.provider.clone()]).await?;
-            survey.add_listed(&lists, |listed| listed.name == *name);
+            let vm_lists = list(session, vec![vm.provider.clone()]).await?;
+            survey.add_listed(&vm_lists, |listed_vm| listed_vm.name == *name);
             line = survey.findings().pop().map_or(line, |finding| finding.problem);
-            asked = Instant::now();
+            last_cloud_poll_at = Instant::now();
         }
         progress.pause(line.clone()).await?;
     }
@@ -152,6 +155,7 @@ pub(super) async fn await_deleted(
     Ok(())
 }
 
+/// Whether any provider currently reports an unknown VM with this name.
 async fn is_reported(session: &Session, name: &str) -> Result<bool, Failure> {
     let services = session.client.services(v1::ListServicesRequest {}).await?.services;
     Ok(services.iter().flat_map(|service| &service.unknown_machines).any(|vm| vm == name))

@@ -1,4 +1,4 @@
-//! Copies files of this machine to a job that runs, or to a volume.
+//! `yard files put`: uploads local files to a running job, or to a volume.
 
 use crate::args::FilesPutArgs;
 use crate::failure::{Failure, exit};
@@ -17,68 +17,74 @@ use yard_proto::v1;
 use yard_runtime::digest::Sha256;
 use yard_sdk::files::{Place, is_directory};
 
-/// What is refused for a job that does not run.
+/// The error code for an upload to a job that is not running.
 const WRONG_STATE: &str = "Y2004";
 
-/// Copies a file into a directory that is there, else under the name that is given. A directory
-/// becomes the place: so the same command goes on with one that broke off.
+/// Runs `yard files put`. A file is uploaded into the destination if that is an existing directory,
+/// and otherwise under the destination's name. The contents of a directory are uploaded to the
+/// destination itself even if it exists, so that repeating the command resumes an interrupted
+/// upload. A trailing slash always means "into this directory".
 pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Failure> {
     let place = Place::read_all(std::slice::from_ref(&args.to))?;
     if place.is_whole_job() {
         let hint = format!("give one of the job's directories: {}scratch/", args.to);
         return Err(Failure::usage("cannot upload to the top level of a job", hint));
     }
-    let local = |error: io::Error| {
+    let to_failure = |error: io::Error| {
         let message = format!("{}: {error}", args.from.display());
         Failure::new(exit::NOT_FOUND, message, "check the path")
     };
-    let from = args.from.canonicalize().map_err(local)?;
-    let is_tree = from.metadata().map_err(local)?.is_dir();
-    // A link gives its own name; `.` has none.
-    let own = args.from.file_name().or(from.file_name()).unwrap_or_default();
-    let own = own.to_string_lossy().into_owned();
-    let to = place.find(session, &args.spot.scope()).await?;
-    let goes_into = args.to.ends_with('/') || args.to.ends_with("/.");
-    let (directory, name) = if goes_into || (!is_tree && is_directory(session, &to).await?) {
-        (to, own)
-    } else if is_top(&to) {
-        (to, String::new())
+    let source = args.from.canonicalize().map_err(to_failure)?;
+    let is_source_directory = source.metadata().map_err(to_failure)?.is_dir();
+    // Prefer the name as typed, so that a symlink keeps its name. `.` has none until it is
+    // resolved.
+    let source_name = args.from.file_name().or(source.file_name()).unwrap_or_default();
+    let source_name = source_name.to_string_lossy().into_owned();
+    let destination = place.find(session, &args.spot.scope()).await?;
+    let has_trailing_slash = args.to.ends_with('/') || args.to.ends_with("/.");
+    let (directory, name) = if has_trailing_slash
+        || (!is_source_directory && is_directory(session, &destination).await?)
+    {
+        (destination, source_name)
+    } else if is_top(&destination) {
+        (destination, String::new())
     } else {
-        above(to)
+        above(destination)
     };
-    let mut copy = Copy::new(session.client.write_files(directory));
-    if is_tree {
-        copy.directory(&from, name).await?
+    let mut uploader = Copy::new(session.client.write_files(directory));
+    if is_source_directory {
+        uploader.directory(&source, name).await?
     } else {
-        copy.file(&from, &name).await?
+        uploader.file(&source, &name).await?
     }
-    let Copy { files, bytes, left_out, .. } = copy;
-    let noun = if files == 1 { "file" } else { "files" };
-    say(&format!("{}: {files} {noun}, {}", args.to, text::bytes(bytes)));
-    if left_out > 0 {
-        say(&format!("note: skipped symlinks and special files: {left_out}"));
+    let Copy { files: file_count, bytes: byte_count, left_out: skipped_count, .. } = uploader;
+    let noun = if file_count == 1 { "file" } else { "files" };
+    say(&format!("{}: {file_count} {noun}, {}", args.to, text::bytes(byte_count)));
+    if skipped_count > 0 {
+        say(&format!("note: skipped symlinks and special files: {skipped_count}"));
     }
     Ok(0)
 }
 
-/// Whether a place is a directory that is always there: a volume, an output, `scratch`.
+/// Whether a place is a top-level directory, which always exists: a volume, an output or `scratch`.
 fn is_top(place: &v1::FilePlace) -> bool {
     let path = place.path.trim_matches('/');
     path.is_empty() || (place.root() == v1::FileRoot::Output && !path.contains('/'))
 }
 
-/// The directory that a path is in, and its name there.
+/// Splits a place into its parent directory and its file name.
 fn above(place: v1::FilePlace) -> (v1::FilePlace, String) {
     let path = place.path.trim_end_matches('/').to_string();
-    let (above, name) = path.rsplit_once('/').unwrap_or(("", &path));
-    (v1::FilePlace { path: above.into(), ..place }, name.to_string())
+    let (parent, name) = path.rsplit_once('/').unwrap_or(("", &path));
+    (v1::FilePlace { path: parent.into(), ..place }, name.to_string())
 }
 
+/// Uploads files, and counts them.
 struct Copy {
     writer: FileWriter,
     files: usize,
     bytes: u64,
-    /// Links, and what is neither file nor directory.
+    /// The number of skipped entries: symlinks, special files, and names that are not UTF-8.
     left_out: usize,
 }
 
@@ -87,34 +93,39 @@ impl Copy {
         Copy { writer, files: 0, bytes: 0, left_out: 0 }
     }
 
-    /// Copies a directory; without a name: what is in it.
-    async fn directory(&mut self, from: &Path, to: String) -> Result<(), Failure> {
-        let mut open = vec![(from.to_path_buf(), to)];
-        let mut count = 0;
-        while let Some((from, to)) = open.pop() {
-            let local = |error: io::Error| unreadable(&from, &error);
-            if !to.is_empty() {
-                let mode = from.metadata().map_err(local)?.permissions().mode();
-                let made = self.writer.make_directory(&to, mode).await;
-                made.map_err(|error| refused(error, &from))?;
+    /// Uploads the directory `source` recursively as `target`. If `target` is empty, uploads only
+    /// its contents.
+    async fn directory(&mut self, source: &Path, target: String) -> Result<(), Failure> {
+        let mut pending_directories = vec![(source.to_path_buf(), target)];
+        let mut entry_count = 0;
+        while let Some((source, target)) = pending_directories.pop() {
+            let to_failure = |error: io::Error| unreadable(&source, &error);
+            if !target.is_empty() {
+                let mode = source.metadata().map_err(to_failure)?.permissions().mode();
+                let result = self.writer.make_directory(&target, mode).await;
+                result.map_err(|error| refused(error, &source))?;
             }
-            let entries: io::Result<Vec<_>> = from.read_dir().map_err(local)?.collect();
-            let mut entries = entries.map_err(local)?;
+            let entries: io::Result<Vec<_>> = source.read_dir().map_err(to_failure)?.collect();
+            let mut entries = entries.map_err(to_failure)?;
             entries.sort_by_key(std::fs::DirEntry::file_name);
-            count += entries.len();
-            if count > FILES_COPIED_MAX {
+            entry_count += entries.len();
+            if entry_count > FILES_COPIED_MAX {
                 let message =
                     format!("cannot upload more than {FILES_COPIED_MAX} files and directories");
                 return Err(Failure::usage(message, "upload the subdirectories one by one"));
             }
             for entry in entries {
-                let kind = entry.file_type().map_err(local)?;
-                // Names that are no text can be said by no path.
-                let inside =
-                    |name: &str| format!("{to}/{name}").trim_start_matches('/').to_string();
-                match entry.file_name().to_str().map(inside) {
-                    Some(to) if kind.is_dir() => open.push((entry.path(), to)),
-                    Some(to) if kind.is_file() => self.file(&entry.path(), &to).await?,
+                let file_type = entry.file_type().map_err(to_failure)?;
+                // A name that is not UTF-8 cannot be part of a path in the API.
+                let target_path =
+                    |name: &str| format!("{target}/{name}").trim_start_matches('/').to_string();
+                match entry.file_name().to_str().map(target_path) {
+                    Some(target) if file_type.is_dir() => {
+                        pending_directories.push((entry.path(), target))
+                    }
+                    Some(target) if file_type.is_file() => {
+                        self.file(&entry.path(), &target).await?
+                    }
                     Some(_) | None => self.left_out += 1,
                 }
             }
@@ -122,42 +133,43 @@ impl Copy {
         Ok(())
     }
 
-    async fn file(&mut self, from: &Path, to: &str) -> Result<(), Failure> {
-        let local = |error: io::Error| unreadable(from, &error);
-        let file = File::open(from).map_err(local)?;
-        let found = file.metadata().map_err(local)?;
-        let mode = found.permissions().mode();
-        let mut bytes = 0;
-        let mut read = |offset: u64| {
-            let mut piece = vec![0; LOG_READ_BYTES_MAX];
-            let count = file.read_at(&mut piece, offset)?;
-            piece.truncate(count);
-            bytes = offset + count as u64;
-            Ok(Bytes::from(piece))
+    async fn file(&mut self, source: &Path, target: &str) -> Result<(), Failure> {
+        let to_failure = |error: io::Error| unreadable(source, &error);
+        let file = File::open(source).map_err(to_failure)?;
+        let metadata = file.metadata().map_err(to_failure)?;
+        let mode = metadata.permissions().mode();
+        let mut size_bytes = 0;
+        let mut read_chunk = |offset: u64| {
+            let mut chunk = vec![0; LOG_READ_BYTES_MAX];
+            let read_len = file.read_at(&mut chunk, offset)?;
+            chunk.truncate(read_len);
+            size_bytes = offset + read_len as u64;
+            Ok(Bytes::from(chunk))
         };
-        let id = id_of(from, &found);
-        let written = self.writer.write((to, mode), id, &mut read).await;
-        written.map_err(|error| refused(error, from))?;
+        let upload_id = id_of(source, &metadata);
+        let result = self.writer.write((target, mode), upload_id, &mut read_chunk).await;
+        result.map_err(|error| refused(error, source))?;
         self.files += 1;
-        self.bytes += bytes;
+        self.bytes += size_bytes;
         Ok(())
     }
 }
 
-/// Names a file as it is now: a later try goes on only with the same.
-fn id_of(path: &Path, found: &std::fs::Metadata) -> [u8; 16] {
-    let mut hash = Sha256::default();
-    hash.update(path.as_os_str().as_bytes());
-    for mark in [found.len().cast_signed(), found.mtime(), found.mtime_nsec()] {
-        hash.update(&mark.to_le_bytes());
+/// Identifies the current version of a file, so that an upload resumes only if the file is
+/// unchanged.
+fn id_of(path: &Path, metadata: &std::fs::Metadata) -> [u8; 16] {
+    let mut hasher = Sha256::default();
+    hasher.update(path.as_os_str().as_bytes());
+    for attribute in [metadata.len().cast_signed(), metadata.mtime(), metadata.mtime_nsec()] {
+        hasher.update(&attribute.to_le_bytes());
     }
-    hash.update(&found.ino().to_le_bytes());
+    hasher.update(&metadata.ino().to_le_bytes());
     let mut id = [0; 16];
-    id.copy_from_slice(&hash.finish()[..16]);
+    id.copy_from_slice(&hasher.finish()[..16]);
     id
 }
 
-fn refused(error: WriteError, from: &Path) -> Failure {
+fn refused(error: WriteError, source: &Path) -> Failure {
     match error {
         WriteError::Client(error) => {
             let mut failure = Failure::from(error);
@@ -166,7 +178,7 @@ fn refused(error: WriteError, from: &Path) -> Failure {
             }
             failure
         }
-        WriteError::Source(error) => unreadable(from, &error),
+        WriteError::Source(error) => unreadable(source, &error),
     }
 }
 

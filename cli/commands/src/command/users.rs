@@ -20,8 +20,8 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
         UserCommand::Show { user } => show(session, user.as_deref()).await?,
         UserCommand::Add(args) => add(session, args).await?,
         UserCommand::Set { user, limits } => set(session, user, limits).await?,
-        UserCommand::Disable { user } => disable(session, user, true).await?,
-        UserCommand::Enable { user } => disable(session, user, false).await?,
+        UserCommand::Disable { user } => disable(session, user, /* disabled */ true).await?,
+        UserCommand::Enable { user } => disable(session, user, /* disabled */ false).await?,
         UserCommand::Credential(args) => credentials::create(session, args).await?,
         UserCommand::Revoke { user, credential: Some(file) } => {
             credentials::revoke(session, &get(session, user).await?, file).await?;
@@ -36,37 +36,39 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
             owned_jobs::note_unaffected(session, user).await;
         }
         UserCommand::Sso(args) => super::sso::run(session, args).await?,
-        UserCommand::Invite { user, life } => {
+        UserCommand::Invite { user, life: lifetime } => {
             let request = v1::CreateLoginTokenRequest {
                 user: user.clone(),
-                life_ms: life.ms(),
+                life_ms: lifetime.ms(),
                 ..v1::CreateLoginTokenRequest::default()
             };
-            let answer = session.client.login_token(request).await?;
-            print_token(session, answer.token, answer.expires_wall_ms)?;
+            let response = session.client.login_token(request).await?;
+            print_token(session, response.token, response.expires_wall_ms)?;
         }
     }
     Ok(0)
 }
 
-/// Prints a token, which is shown once.
+/// Prints a single-use token, with a note that it cannot be shown again.
 pub(super) fn print_token(
     session: &Session,
     token: Option<v1::Secret>,
     expires_wall_ms: u64,
 ) -> Result<(), Failure> {
-    let text = token.unwrap_or_default().text;
-    session.show(&view::admin::token(&text, expires_wall_ms))?;
-    let ends = text::moment(expires_wall_ms);
-    say(&format!("note: the token can be used once, expires at {ends}, and cannot be shown again"));
+    let token_text = token.unwrap_or_default().text;
+    session.show(&view::admin::token(&token_text, expires_wall_ms))?;
+    let expiry = text::moment(expires_wall_ms);
+    say(&format!(
+        "note: the token can be used once, expires at {expiry}, and cannot be shown again"
+    ));
     Ok(())
 }
 
-/// All users, in the order of their ids.
+/// Lists all users, in the order of their ids.
 pub(super) async fn all(client: &Client) -> Result<Vec<v1::User>, Failure> {
     let Rows { rows: users, .. } = all_pages(|page| async move {
-        let answer = client.users(v1::ListUsersRequest { page: Some(page) }).await?;
-        Ok((answer.users, answer.page))
+        let response = client.users(v1::ListUsersRequest { page: Some(page) }).await?;
+        Ok((response.users, response.page))
     })
     .await?;
     Ok(users)
@@ -76,9 +78,10 @@ async fn ls(session: &Session) -> Result<(), Failure> {
     session.list(&view::admin::users(&all(&session.client).await?))
 }
 
+/// Fetches a user by name.
 pub(super) async fn get(session: &Session, name: &str) -> Result<v1::User, Failure> {
-    let answer = session.client.user(v1::GetUserRequest { user: name.to_string() }).await;
-    let answer = answer.map_err(|error| match Failure::from(error) {
+    let result = session.client.user(v1::GetUserRequest { user: name.to_string() }).await;
+    let response = result.map_err(|error| match Failure::from(error) {
         failure if failure.exit == exit::NOT_FOUND => {
             let hint = "check the name with `yard user ls`; only cluster-wide operators and admins \
                         can see or change other users";
@@ -86,7 +89,7 @@ pub(super) async fn get(session: &Session, name: &str) -> Result<v1::User, Failu
         }
         failure => failure,
     })?;
-    Ok(answer.user.unwrap_or_default())
+    Ok(response.user.unwrap_or_default())
 }
 
 async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
@@ -132,39 +135,44 @@ async fn set(session: &Session, args: &UserArgs, limits: &LimitArgs) -> Result<(
         let fix = "give --role, --unix, or a quota such as --jobs-max";
         return Err(Failure::usage("nothing to change", fix));
     }
-    let before = get(session, name).await?;
+    let user_before = get(session, name).await?;
     if args.role == Some(RoleName::None) {
-        check_removal(&before, &scopes)?;
+        check_removal(&user_before, &scopes)?;
     }
-    // Operators may change quotas, but only admins the rest.
+    // Operators may change quotas, but only admins may change roles and Unix accounts. So skip that
+    // call if it is not needed.
     if changes_access {
-        set_access(session, args, &before).await?;
+        set_access(session, args, &user_before).await?;
     } else {
-        say(&access::roles_line(name, &before.grants));
+        say(&access::roles_line(name, &user_before.grants));
     }
-    limits::change(session, What::Owner(name.clone()), before.limit, limits).await?;
+    limits::change(session, What::Owner(name.clone()), user_before.limit, limits).await?;
     say(&format!("user {name} updated"));
     Ok(())
 }
 
 /// Changes a user's roles and Unix account, and reports the consequences.
-async fn set_access(session: &Session, args: &UserArgs, before: &v1::User) -> Result<(), Failure> {
+async fn set_access(
+    session: &Session,
+    args: &UserArgs,
+    user_before: &v1::User,
+) -> Result<(), Failure> {
     let name = &args.user;
     let scopes = scopes(args);
     let grants = match args.role {
-        Some(role) => with_role(&before.grants, &scopes, role),
-        None => before.grants.clone(),
+        Some(role) => with_role(&user_before.grants, &scopes, role),
+        None => user_before.grants.clone(),
     };
     let request = v1::SetUserRequest {
         user: name.clone(),
-        unix_login: args.unix.clone().unwrap_or_else(|| before.unix_login.clone()),
+        unix_login: args.unix.clone().unwrap_or_else(|| user_before.unix_login.clone()),
         grants: grants.clone(),
         ..v1::SetUserRequest::default()
     };
     session.client.set_user(request).await?;
     say(&access::roles_line(name, &grants));
     if args.role.is_some() {
-        for warning in access::warnings(name, &before.grants, &grants, &scopes) {
+        for warning in access::warnings(name, &user_before.grants, &grants, &scopes) {
             say(&format!("warning: {warning}"));
         }
         owned_jobs::hold_and_report(session, name, &grants).await?;
@@ -178,8 +186,8 @@ fn scopes(args: &UserArgs) -> Vec<String> {
     if args.workspace.is_empty() { vec![String::new()] } else { args.workspace.clone() }
 }
 
-/// The grants with another role, or none, in each of the scopes.
-fn with_role(present: &[v1::Grant], scopes: &[String], role: RoleName) -> Vec<v1::Grant> {
+/// Replaces the role in each of `scopes` by `role`. [`RoleName::None`] removes it.
+fn with_role(current_grants: &[v1::Grant], scopes: &[String], role: RoleName) -> Vec<v1::Grant> {
     let role = match role {
         RoleName::Viewer => Some(v1::Role::Viewer),
         RoleName::User => Some(v1::Role::User),
@@ -187,9 +195,12 @@ fn with_role(present: &[v1::Grant], scopes: &[String], role: RoleName) -> Vec<v1
         RoleName::Admin => Some(v1::Role::Admin),
         RoleName::None => None,
     };
-    let kept = present.iter().filter(|grant| !scopes.contains(&grant.workspace)).cloned();
-    let new = |scope: &String| Some(v1::Grant { workspace: scope.clone(), role: role?.into() });
-    let mut grants: Vec<v1::Grant> = kept.chain(scopes.iter().filter_map(new)).collect();
+    let other_grants =
+        current_grants.iter().filter(|grant| !scopes.contains(&grant.workspace)).cloned();
+    let new_grant =
+        |scope: &String| Some(v1::Grant { workspace: scope.clone(), role: role?.into() });
+    let mut grants: Vec<v1::Grant> =
+        other_grants.chain(scopes.iter().filter_map(new_grant)).collect();
     grants.sort_by(|a, b| a.workspace.cmp(&b.workspace));
     grants.dedup();
     grants
@@ -197,8 +208,8 @@ fn with_role(present: &[v1::Grant], scopes: &[String], role: RoleName) -> Vec<v1
 
 /// Rejects the removal of a role that the user does not have: another role was probably meant.
 fn check_removal(user: &v1::User, scopes: &[String]) -> Result<(), Failure> {
-    let has = |scope: &&String| user.grants.iter().any(|grant| grant.workspace == **scope);
-    let what = match scopes.iter().find(|scope| !has(scope)).map(String::as_str) {
+    let has_role_in = |scope: &&String| user.grants.iter().any(|grant| grant.workspace == **scope);
+    let missing_role = match scopes.iter().find(|scope| !has_role_in(scope)).map(String::as_str) {
         None => return Ok(()),
         Some("") => "cluster-wide role".into(),
         Some(workspace) => format!("role of their own in workspace {workspace}"),
@@ -206,15 +217,22 @@ fn check_removal(user: &v1::User, scopes: &[String]) -> Result<(), Failure> {
     let name = &user.name;
     let roles = access::roles_line(&user.name, &user.grants);
     let fix = "name the role's workspace with --workspace, or omit that for the cluster-wide role";
-    Err(Failure::new(exit::NOT_FOUND, format!("{name} has no {what} to remove; {roles}"), fix))
+    Err(Failure::new(
+        exit::NOT_FOUND,
+        format!("{name} has no {missing_role} to remove; {roles}"),
+        fix,
+    ))
 }
 
+/// Warns if a user has no Unix account, or shares it with another user.
 async fn warn_about_account(session: &Session, name: &str) {
-    // The change has succeeded, even if the caller can no longer list the users.
+    // Ignore errors: the change has succeeded, even if the caller may no longer list users.
     let users = all(&session.client).await.unwrap_or_default();
     let Some(user) = users.iter().find(|user| user.name == name) else { return };
-    let missing = access::missing_account_warning(user);
-    if let Some(warning) = missing.or_else(|| access::shared_account_warning(user, &users)) {
+    let missing_account_warning = access::missing_account_warning(user);
+    if let Some(warning) =
+        missing_account_warning.or_else(|| access::shared_account_warning(user, &users))
+    {
         say(&format!("warning: {warning}"));
     }
 }
@@ -242,17 +260,24 @@ mod tests {
             workspace: workspace.into(),
             role: role.into(),
         };
-        let everywhere = grant("", v1::Role::User);
-        let team = grant("team", v1::Role::Admin);
-        let present = [everywhere.clone(), team.clone()];
-        let changed = |scopes: &[&str], role| {
-            with_role(&present, &scopes.iter().map(ToString::to_string).collect::<Vec<_>>(), role)
+        let cluster_wide_user = grant("", v1::Role::User);
+        let team_admin = grant("team", v1::Role::Admin);
+        let current_grants = [cluster_wide_user.clone(), team_admin.clone()];
+        let after_setting = |scopes: &[&str], role| {
+            with_role(
+                &current_grants,
+                &scopes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+                role,
+            )
         };
         let operator = grant("", v1::Role::Operator);
-        assert_eq!(changed(&[""], RoleName::Operator), [operator, team.clone()]);
-        assert_eq!(changed(&[""], RoleName::None), [team]);
+        assert_eq!(after_setting(&[""], RoleName::Operator), [operator, team_admin.clone()]);
+        assert_eq!(after_setting(&[""], RoleName::None), [team_admin]);
         let viewer = grant("team", v1::Role::Viewer);
-        assert_eq!(changed(&["team", "team"], RoleName::Viewer), [everywhere.clone(), viewer]);
-        assert_eq!(changed(&["team"], RoleName::None), [everywhere]);
+        assert_eq!(
+            after_setting(&["team", "team"], RoleName::Viewer),
+            [cluster_wide_user.clone(), viewer]
+        );
+        assert_eq!(after_setting(&["team"], RoleName::None), [cluster_wide_user]);
     }
 }

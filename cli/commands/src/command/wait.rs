@@ -1,4 +1,4 @@
-//! `wait`: exits with the result of the jobs.
+//! `yard wait`: waits for jobs to finish, and exits with their exit code.
 
 use super::job_warnings;
 use crate::args::WaitArgs;
@@ -9,59 +9,64 @@ use std::time::Duration;
 use yard_proto::v1;
 use yard_sdk::select::resolve;
 
-/// Waits as the command line says.
+/// Runs `yard wait`.
 pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Result<u8, Failure> {
-    let chosen = resolve(session, &args.jobs).await?;
-    let jobs: Result<Vec<u64>, _> = chosen.iter().map(|one| one.whole("wait")).collect();
-    let jobs = jobs?;
-    let limit = args.timeout.map(|timeout| Duration::from_millis(timeout.ms()));
-    wait_and_warn(session, &jobs, args.any, limit).await
+    let selected_jobs = resolve(session, &args.jobs).await?;
+    let job_ids: Result<Vec<u64>, _> =
+        selected_jobs.iter().map(|selected| selected.whole("wait")).collect();
+    let job_ids = job_ids?;
+    let timeout = args.timeout.map(|timeout| Duration::from_millis(timeout.ms()));
+    wait_and_warn(session, &job_ids, args.any, timeout).await
 }
 
-/// Waits until all jobs have finished, or any, and prints their warnings. The exit code is that of
-/// the first in the order of the list that did not succeed.
+/// Waits until all jobs have finished, or with `wait_for_any` until one has, and prints their
+/// warnings. Returns their [`combined_exit_code`], or [`exit::TIMED_OUT`].
 pub(crate) async fn wait_and_warn(
     session: &Session,
-    jobs: &[u64],
-    any: bool,
-    limit: Option<Duration>,
+    job_ids: &[u64],
+    wait_for_any: bool,
+    timeout: Option<Duration>,
 ) -> Result<u8, Failure> {
-    let Some(ended) = ended_within(session, jobs, any, limit).await? else {
+    let Some(finished_jobs) = ended_within(session, job_ids, wait_for_any, timeout).await? else {
         return Ok(exit::TIMED_OUT);
     };
-    job_warnings::print(session, &ended, jobs.len() > 1).await;
-    Ok(verdict(ended.iter().map(exit_code), any))
+    let has_several_jobs = job_ids.len() > 1;
+    job_warnings::print(session, &finished_jobs, has_several_jobs).await;
+    Ok(verdict(finished_jobs.iter().map(exit_code), wait_for_any))
 }
 
-/// The same without warnings.
+/// Like [`wait_and_warn`], but prints no warnings.
 pub(crate) async fn until_ended(
     session: &Session,
-    jobs: &[u64],
-    any: bool,
-    limit: Option<Duration>,
+    job_ids: &[u64],
+    wait_for_any: bool,
+    timeout: Option<Duration>,
 ) -> Result<u8, Failure> {
-    let ended = ended_within(session, jobs, any, limit).await?;
-    Ok(ended.map_or(exit::TIMED_OUT, |ended| verdict(ended.iter().map(exit_code), any)))
+    let finished_jobs = ended_within(session, job_ids, wait_for_any, timeout).await?;
+    Ok(finished_jobs.map_or(exit::TIMED_OUT, |finished_jobs| {
+        verdict(finished_jobs.iter().map(exit_code), wait_for_any)
+    }))
 }
 
-/// The jobs that have finished; none if the time limit expired first.
+/// Waits for the jobs, and returns those that have finished; `None` if `timeout` expired first.
 async fn ended_within(
     session: &Session,
-    jobs: &[u64],
-    any: bool,
-    limit: Option<Duration>,
+    job_ids: &[u64],
+    wait_for_any: bool,
+    timeout: Option<Duration>,
 ) -> Result<Option<Vec<v1::Job>>, Failure> {
-    let ended = yard_sdk::wait::until_ended(session, jobs, any);
-    let ended = match limit {
-        None => Some(ended.await),
-        Some(limit) => tokio::time::timeout(limit, ended).await.ok(),
+    let waiting = yard_sdk::wait::until_ended(session, job_ids, wait_for_any);
+    let result = match timeout {
+        None => Some(waiting.await),
+        Some(timeout) => tokio::time::timeout(timeout, waiting).await.ok(),
     };
-    Ok(ended.transpose()?)
+    Ok(result.transpose()?)
 }
 
-/// The exit code for those of the ended jobs, in the order of the command line.
-fn verdict(codes: impl IntoIterator<Item = u8>, any: bool) -> u8 {
-    codes.into_iter().find(|code| any || *code != 0).unwrap_or(0)
+/// Combines the exit codes of finished jobs, given in the order of the command line. Returns the
+/// first nonzero code, or with `wait_for_any` the first code.
+fn verdict(codes: impl IntoIterator<Item = u8>, wait_for_any: bool) -> u8 {
+    codes.into_iter().find(|code| wait_for_any || *code != 0).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -70,9 +75,11 @@ mod tests {
 
     #[test]
     fn the_first_failure_in_order_decides() {
-        assert_eq!(verdict([0, 9, 7], false), 9);
-        assert_eq!(verdict([0], false), 0);
-        assert_eq!(verdict([7], true), 7);
-        assert_eq!(verdict([0, 7], true), 0);
+        let wait_for_any = false;
+        assert_eq!(verdict([0, 9, 7], wait_for_any), 9);
+        assert_eq!(verdict([0], wait_for_any), 0);
+        let wait_for_any = true;
+        assert_eq!(verdict([7], wait_for_any), 7);
+        assert_eq!(verdict([0, 7], wait_for_any), 0);
     }
 }

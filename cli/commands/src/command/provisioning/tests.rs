@@ -2,13 +2,14 @@ use super::*;
 use crate::args::{Cli, Command, PoolCommand};
 use clap::Parser;
 
+/// Applies the flags of `yard pool set` to a pool's settings; `current` is `None` for a new pool.
 fn apply(
-    present: Option<&v1::Provisioning>,
+    current: Option<&v1::Provisioning>,
     flags: &str,
 ) -> Result<Option<v1::Provisioning>, Failure> {
-    let line = format!("yard pool set gpu {flags}");
-    match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
-        Command::Pool(PoolCommand::Set(args)) => changed("gpu", present, &args.provisioning),
+    let command_line = format!("yard pool set gpu {flags}");
+    match Cli::try_parse_from(command_line.split_whitespace()).unwrap().command {
+        Command::Pool(PoolCommand::Set(args)) => changed("gpu", current, &args.provisioning),
         other => panic!("{other:?}"),
     }
 }
@@ -22,35 +23,39 @@ fn a_new_pool_has_defaults() {
     let pool = new("--shape a");
     assert_eq!((pool.min, pool.max, pool.idle_ms), (0, 4, 600_000));
     assert_eq!((pool.capacity(), pool.boot_timeout_ms), (v1::Capacity::Dedicated, 1_200_000));
-    assert_eq!((new("--shape a --min 6").max, new("--shape a --initial 9").max), (6, 9));
+    assert_eq!(new("--shape a --min 6").max, 6);
+    assert_eq!(new("--shape a --initial 9").max, 9);
     assert_eq!(apply(None, "--description x").unwrap(), None);
 }
 
 #[test]
 fn only_named_settings_change() {
     let old = new("--shape a,b --zone x --spot --price a=1,b=2 --create-accounts --vm-image i");
-    let after = |flags: &str| apply(Some(&old), flags).unwrap().unwrap();
-    assert_eq!(after("--reset-backoff"), old);
-    assert_eq!(after("--idle 1m"), v1::Provisioning { idle_ms: 60_000, ..old.clone() });
-    assert_eq!(for_new_machines(&old, &after("--idle 1m --max 9")), [""; 0]);
+    let with_flags = |flags: &str| apply(Some(&old), flags).unwrap().unwrap();
+    assert_eq!(with_flags("--reset-backoff"), old);
+    assert_eq!(with_flags("--idle 1m"), v1::Provisioning { idle_ms: 60_000, ..old.clone() });
+    assert_eq!(for_new_machines(&old, &with_flags("--idle 1m --max 9")), Vec::<&str>::new());
 
-    let other = after("--shape c,b --zone= --dedicated --no-create-accounts");
-    let prices: Vec<_> = other.shapes.iter().map(|shape| shape.price_micros).collect();
+    let updated = with_flags("--shape c,b --zone= --dedicated --no-create-accounts");
+    let prices: Vec<_> = updated.shapes.iter().map(|shape| shape.price_micros).collect();
     assert_eq!(prices, [None, Some(2_000_000)]);
-    let warnings = unpriced("gpu", &old, &other);
-    assert!(matches!(&warnings[..], [one] if one.contains("shape c has no price")), "{warnings:?}");
-    assert_eq!(unpriced("gpu", &old, &after("--shape c --price 3")), [""; 0]);
-    assert!(other.zones.is_empty());
-    assert_eq!(for_new_machines(&old, &other), ["shape", "zone", "capacity", "account creation"]);
-    assert_eq!(for_new_machines(&old, &after("--price a=none")), ["price"]);
+    let warnings = unpriced("gpu", &old, &updated);
+    assert!(
+        matches!(&warnings[..], [warning] if warning.contains("shape c has no price")),
+        "{warnings:?}"
+    );
+    assert_eq!(unpriced("gpu", &old, &with_flags("--shape c --price 3")), Vec::<String>::new());
+    assert!(updated.zones.is_empty());
+    assert_eq!(for_new_machines(&old, &updated), ["shape", "zone", "capacity", "account creation"]);
+    assert_eq!(for_new_machines(&old, &with_flags("--price a=none")), ["price"]);
 }
 
 #[test]
 fn a_lower_maximum_does_not_inherit_terminate() {
     let old = new("--shape a --max 8 --running terminate");
-    let running = |flags: &str| apply(Some(&old), flags).unwrap().unwrap().running();
-    assert_eq!(running("--idle 1m"), v1::RunningJobs::Terminate);
-    assert_eq!(running("--max 2"), v1::RunningJobs::Requeue);
+    let running_policy_with = |flags: &str| apply(Some(&old), flags).unwrap().unwrap().running();
+    assert_eq!(running_policy_with("--idle 1m"), v1::RunningJobs::Terminate);
+    assert_eq!(running_policy_with("--max 2"), v1::RunningJobs::Requeue);
 }
 
 #[test]
@@ -58,7 +63,9 @@ fn prices_are_read_as_people_type_them() {
     for text in ["3.06", "$3.06", "3.06/h", "$3.060/hr", "3.06 €/Hour", "USD 3.06", "3.06EUR/h"] {
         assert_eq!(price(text), Ok(3_060_000), "{text}");
     }
-    assert_eq!((price("3"), price("0.000001"), price("0")), (Ok(3_000_000), Ok(1), Ok(0)));
+    assert_eq!(price("3"), Ok(3_000_000));
+    assert_eq!(price("0.000001"), Ok(1));
+    assert_eq!(price("0"), Ok(0));
     for text in ["", "-1", "1e3", "3K", "3.", "3.06/month", "0.0000001", "99999999999999999999"] {
         assert!(price(text).is_err(), "{text}");
     }
@@ -70,9 +77,12 @@ fn prices_are_read_as_people_type_them() {
 fn resources_belong_to_the_named_shape() {
     let pool = new("--shape a,n:1 --resources n:1:cpus=0.5,memory=2G,gpus=8,gpu_model=H100");
     assert_eq!(pool.shapes[0].resources, None);
-    let given = pool.shapes[1].resources.clone().unwrap();
+    let resources = pool.shapes[1].resources.clone().unwrap();
     let amounts = v1::ResourceAmounts { cpu_milli: 500, memory_bytes: 2 << 30, disk_bytes: 0 };
-    assert_eq!((given.amounts, given.gpus, given.gpu_model.as_str()), (Some(amounts), 8, "h100"));
+    assert_eq!(
+        (resources.amounts, resources.gpus, resources.gpu_model.as_str()),
+        (Some(amounts), 8, "h100")
+    );
     let cleared = apply(Some(&pool), "--resources none").unwrap().unwrap();
     assert_eq!(cleared.shapes[1].resources, None);
 }
@@ -80,7 +90,7 @@ fn resources_belong_to_the_named_shape() {
 #[test]
 fn errors_name_the_flag_the_value_and_the_fix() {
     let old = new("--shape a,b --min 2 --max 4");
-    for (present, flags, message, fix) in [
+    for (current, flags, message, fix) in [
         (None, "--max 3", "--max applies only to managed pools", "add --provider"),
         (None, "--provider p", "needs a machine type", "add --shape"),
         (Some(&old), "--min 5 --max 2", "--min 5 exceeds --max 2", "give --max 5"),
@@ -96,8 +106,8 @@ fn errors_name_the_flag_the_value_and_the_fix() {
         (Some(&old), "--resources a:cpus=1,memory=4", "the unit is missing", "memory=1TiB"),
         (Some(&old), "--resources a:cpus=1", "lacks memory", "memory=1TiB"),
     ] {
-        let failure = apply(present, flags).unwrap_err();
+        let failure = apply(current, flags).unwrap_err();
         assert!(failure.message.contains(message) && failure.hint.contains(fix), "{failure:?}");
-        assert_eq!(failure.exit, 64);
+        assert_eq!(failure.exit, crate::failure::exit::USAGE);
     }
 }
