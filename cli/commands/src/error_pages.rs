@@ -1,8 +1,8 @@
-//! The pages of the error codes, as a part of the program.
+//! The manual pages of the error codes, embedded in the program for `yard explain`.
 
 use crate::failure::{Failure, exit};
 
-/// Each code, with what it means and what to do.
+/// Each error code, with the Markdown page that explains it.
 const PAGES: &[(&str, &str)] = &[
     ("Y1001", include_str!("../../../docs/errors/Y1001.md")),
     ("Y1002", include_str!("../../../docs/errors/Y1002.md")),
@@ -54,10 +54,10 @@ const PAGES: &[(&str, &str)] = &[
     ("Y3016", include_str!("../../../docs/errors/Y3016.md")),
 ];
 
-/// The page of a code.
+/// The page of an error code, in upper or lower case.
 pub(crate) fn page(code: &str) -> Result<&'static str, Failure> {
-    let wanted = code.trim().to_ascii_uppercase();
-    match PAGES.iter().find(|(code, _)| *code == wanted) {
+    let normalized_code = code.trim().to_ascii_uppercase();
+    match PAGES.iter().find(|(page_code, _)| *page_code == normalized_code) {
         Some((_, page)) => Ok(page),
         None => {
             let hint =
@@ -79,6 +79,6 @@ mod tests {
             let text = page(&code.to_string().to_lowercase()).unwrap();
             assert!(text.starts_with(&format!("# {code}: ")), "{code}");
         }
-        assert_eq!(page("Y0001").unwrap_err().exit, 66);
+        assert_eq!(page("Y0001").unwrap_err().exit, exit::NOT_FOUND);
     }
 }

@@ -1,4 +1,4 @@
-//! Errors as the user reads them, with the exit codes that scripts read.
+//! The error type of all commands: a message for the user, and an exit code for scripts.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -10,23 +10,23 @@ use yard_present::text::harmless;
 use yard_sdk::error::chain;
 use yard_sdk::{Error, ErrorKind};
 
-/// Exit codes of commands. `run` and `wait` give the job's own.
+/// Exit codes of commands. `yard run` and `yard wait` may also exit with the job's exit code.
 pub mod exit {
-    /// Refused by the server.
+    /// The cluster refused the request, or a local operation failed.
     pub const REFUSED: u8 = 1;
-    /// Usage, or a bad job file.
+    /// The command line or the job file is invalid.
     pub const USAGE: u8 = 64;
-    /// There is no such thing.
+    /// The named object does not exist.
     pub const NOT_FOUND: u8 = 66;
     /// No coordinator is reachable.
     pub const UNREACHABLE: u8 = 69;
-    /// The job succeeded, and its output did not arrive whole.
+    /// The result is incomplete, such as the logs of a successful job, or a backup.
     pub const INCOMPLETE: u8 = 74;
-    /// Not allowed.
+    /// The caller is not authenticated, or lacks permission.
     pub const DENIED: u8 = 77;
-    /// A time limit, of a job or of `--timeout`.
+    /// The job's time limit or `--timeout` expired.
     pub const TIMED_OUT: u8 = 124;
-    /// The job has no exit status: cancelled, lost, not prepared.
+    /// The job has no exit status, for example because it was cancelled or its node was lost.
     pub const NO_STATUS: u8 = 125;
 }
 
@@ -35,21 +35,21 @@ pub mod exit {
 pub struct Failure {
     /// The exit code.
     pub exit: u8,
-    /// What is wrong; may have several lines.
+    /// The description of the problem; may have several lines.
     pub message: String,
-    /// What to do; empty: nothing is known.
+    /// The suggested fix; empty if there is none.
     pub hint: String,
-    /// The stable code, such as `Y2003`.
+    /// The stable error code, such as `Y2003`.
     pub code: Option<String>,
     /// For an invalid job, each problem with its field.
     pub problems: Vec<Problem>,
 }
 
 impl Failure {
-    /// A failure without a code.
-    pub fn new(exit: u8, message: impl Into<String>, hint: impl Into<String>) -> Failure {
+    /// A failure without a stable error code.
+    pub fn new(exit_code: u8, message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure {
-            exit,
+            exit: exit_code,
             message: message.into(),
             hint: hint.into(),
             code: None,
@@ -57,19 +57,19 @@ impl Failure {
         }
     }
 
-    /// Something on the command line that cannot be.
+    /// A failure caused by an invalid command line.
     pub fn usage(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(exit::USAGE, message, hint)
     }
 
-    /// Something of this machine that failed, with every cause.
+    /// A failure of an operation on this machine. The message includes the error's chain of causes.
     pub fn local(error: &dyn std::error::Error, hint: impl Into<String>) -> Failure {
         Failure::new(exit::REFUSED, chain(error), hint)
     }
 
     /// One line of JSON, for `YARD_ERROR_FORMAT=json`.
     pub fn to_json(&self) -> String {
-        let problem = |Problem { code, field, value, message, fix, .. }| JsonProblem {
+        let to_json_problem = |Problem { code, field, value, message, fix, .. }| JsonProblem {
             code,
             field,
             value,
@@ -77,12 +77,12 @@ impl Failure {
             fix,
         };
         let Failure { code, message, hint, problems, .. } = self.clone();
-        let problems = problems.into_iter().map(problem).collect();
+        let problems = problems.into_iter().map(to_json_problem).collect();
         let yard_error = JsonError { code, message, fix: hint, problems };
         format!("{}\n", to_value(ErrorLine { yard_error }))
     }
 
-    /// The lines for standard error.
+    /// Formats the failure for standard error.
     pub fn render(&self) -> String {
         let mut text = String::from("error");
         if let Some(code) = &self.code {
@@ -102,7 +102,7 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let exit = match error.kind {
+        let exit_code = match error.kind {
             ErrorKind::Invalid => exit::USAGE,
             ErrorKind::NotFound => exit::NOT_FOUND,
             ErrorKind::Unreachable => exit::UNREACHABLE,
@@ -113,7 +113,7 @@ impl From<Error> for Failure {
             | ErrorKind::JobFailed => exit::REFUSED,
         };
         Failure {
-            exit,
+            exit: exit_code,
             message: error.message,
             hint: error.fix,
             code: error.code,
@@ -181,8 +181,8 @@ mod tests {
             failure.render(),
             "error[Y2001]: there is no job 812\n  more: yard explain Y2001\n"
         );
-        let tried = vec![("10.0.0.1:7100".into(), "Connection refused".into())];
-        let failure = Failure::from(ClientError::Unreachable(tried));
+        let connection_errors = vec![("10.0.0.1:7100".into(), "Connection refused".into())];
+        let failure = Failure::from(ClientError::Unreachable(connection_errors));
         assert_eq!(failure.exit, 69);
         assert_eq!(
             failure.render(),
@@ -195,15 +195,15 @@ mod tests {
 
     #[test]
     fn whoever_is_out_and_whoever_invites_them_get_their_own_advice() {
-        let hint = |status| {
+        let hint_for = |status| {
             let code = Some("Y2015".into());
             let message = "user ann is disabled".into();
             let refusal = Refusal { status, code, message };
             Failure::from(ClientError::Denied(refusal)).hint
         };
-        assert!(hint(yard_client::UNAUTHENTICATED).starts_with("log in again"));
-        // The answer to `yard user invite ann` must not be that very command.
-        let of_another = hint(yard_client::NOT_FOUND);
-        assert!(of_another.contains("yard user enable") && !of_another.contains("invite"));
+        assert!(hint_for(yard_client::UNAUTHENTICATED).starts_with("log in again"));
+        // The fix for a failed `yard user invite ann` must not be that same command.
+        let admin_hint = hint_for(yard_client::NOT_FOUND);
+        assert!(admin_hint.contains("yard user enable") && !admin_hint.contains("invite"));
     }
 }

@@ -1,4 +1,4 @@
-//! Input: files, standard input, and answers of the user.
+//! Reads files and standard input, and prompts for passphrases and confirmations.
 
 use crate::failure::{Failure, exit};
 use crate::output::say;
@@ -10,12 +10,12 @@ use yard_sdk::Error;
 use yard_sdk::input::{TOO_LARGE_FIX, text};
 use zeroize::Zeroizing;
 
-/// The shortest passphrase that somebody may choose.
+/// The minimum length of a new passphrase.
 const PASSPHRASE_BYTES_MIN: usize = 8;
-/// Jobs from which on a change is asked for again.
+/// A change to more jobs than this needs confirmation.
 pub(crate) const ASK_ABOVE: usize = 10;
 
-/// All of standard input, as text: read as a file is.
+/// Reads all of standard input, and decodes it like a text file.
 ///
 /// # Errors
 /// If it cannot be read, is too large, or is not text.
@@ -25,8 +25,8 @@ pub fn all_of_standard_input() -> Result<String, Error> {
 
 fn standard_input() -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
-    let mut bounded = io::stdin().lock().take(JOB_FILE_BYTES_MAX as u64 + 1);
-    bounded.read_to_end(&mut bytes).map_err(|error| Error::local(&error, ""))?;
+    let mut limited_stdin = io::stdin().lock().take(JOB_FILE_BYTES_MAX as u64 + 1);
+    limited_stdin.read_to_end(&mut bytes).map_err(|error| Error::local(&error, ""))?;
     if bytes.len() > JOB_FILE_BYTES_MAX {
         let message = format!("standard input has more than {JOB_FILE_BYTES_MAX} bytes");
         return Err(Error::invalid(message, TOO_LARGE_FIX));
@@ -34,7 +34,8 @@ fn standard_input() -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-/// The content of a file that the user named; `-` is standard input.
+/// Reads a file of at most `bytes_max` bytes. The path `-` means standard input, whose limit is
+/// [`JOB_FILE_BYTES_MAX`] instead.
 pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     if path == Path::new("-") {
         return standard_input();
@@ -42,68 +43,75 @@ pub(crate) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     yard_sdk::input::read(path, bytes_max)
 }
 
-/// A passphrase that is chosen now: from the first line of a file, or asked for twice.
+/// Reads a new passphrase from the first line of `file`, or else prompts for it twice.
 ///
 /// # Errors
-/// If it cannot be read, is too short, or is repeated differently.
+/// If it cannot be read, is too short, or the two entries differ.
 pub fn new_passphrase(file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let first = passphrase(file, "a passphrase for the secret encryption keys")?;
-    if first.len() < PASSPHRASE_BYTES_MIN {
+    let first_entry = passphrase(file, "a passphrase for the secret encryption keys")?;
+    if first_entry.len() < PASSPHRASE_BYTES_MIN {
         let message = format!("the passphrase must have at least {PASSPHRASE_BYTES_MIN} bytes");
         return Err(Failure::usage(message, "use several words"));
     }
-    if file.is_none() && passphrase(None, "the passphrase again")? != first {
+    if file.is_none() && passphrase(None, "the passphrase again")? != first_entry {
         return Err(Failure::usage(
             "the passphrases do not match",
             "run the command again; nothing was written",
         ));
     }
-    Ok(first)
+    Ok(first_entry)
 }
 
-/// The passphrase of a backup: from the first line of a file, or asked for.
+/// Reads a passphrase from the first line of `file`, or else prompts for it. `description` names it
+/// in the prompt.
 ///
 /// # Errors
 /// If it cannot be read, or there is neither a file nor a terminal.
-pub fn passphrase(file: Option<&Path>, what: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+pub fn passphrase(file: Option<&Path>, description: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let mut line = match file {
-        // What is asked on a terminal is not shown, and from nowhere else is anything read unasked.
+        // Never consume piped standard input unless the user asked for that.
         None if !io::stdin().is_terminal() => {
-            let message = format!("cannot prompt for {what}: standard input is not a terminal");
+            let message =
+                format!("cannot prompt for {description}: standard input is not a terminal");
             return Err(Failure::usage(message, "pass it in a file: --passphrase-file FILE"));
         }
         None => {
-            say(&format!("enter {what} (input is hidden):"));
-            let _silent = Silent::take();
+            say(&format!("enter {description} (input is hidden):"));
+            let _echo_guard = Silent::take();
             let mut line = Zeroizing::new(Vec::new());
-            let read = io::stdin().lock().read_until(b'\n', &mut line);
-            read.map_err(|error| Failure::local(&error, ""))?;
+            let result = io::stdin().lock().read_until(b'\n', &mut line);
+            result.map_err(|error| Failure::local(&error, ""))?;
             line
         }
         Some(file) => Zeroizing::new(read(file, JOB_FILE_BYTES_MAX)?),
     };
-    let end = line.iter().position(|byte| *byte == b'\n').unwrap_or(line.len());
-    line.truncate(end);
+    let line_end = line.iter().position(|byte| *byte == b'\n').unwrap_or(line.len());
+    line.truncate(line_end);
     if line.ends_with(b"\r") {
-        line.truncate(end - 1);
+        line.truncate(line_end - 1);
     }
     Ok(line)
 }
 
-/// Asks before a change of many jobs, unless `yes` was given.
-pub(crate) fn confirm_many(what: &str, count: usize, yes: bool) -> Result<(), Failure> {
-    if yes || count <= ASK_ABOVE {
+/// Asks for confirmation before `verb` is applied to more than [`UNCONFIRMED_JOBS_MAX`] jobs.
+pub(crate) fn confirm_many(
+    verb: &str,
+    job_count: usize,
+    skip_confirmation: bool,
+) -> Result<(), Failure> {
+    if skip_confirmation || job_count <= ASK_ABOVE {
         return Ok(());
     }
-    confirm(&format!("{what} {count} jobs?"), yes)
+    confirm(&format!("{verb} {job_count} jobs?"), skip_confirmation)
 }
 
-/// Asks for a word to be typed, unless `yes` was given: for what cannot be undone.
+/// Confirms an irreversible action by having the user type `word`. `skip_confirmation` is the value
+/// of `--yes`.
 ///
 /// # Errors
 /// If the user declines, or there is no terminal.
-pub fn confirm_word(question: &str, word: &str, yes: bool) -> Result<(), Failure> {
-    if yes {
+pub fn confirm_word(question: &str, word: &str, skip_confirmation: bool) -> Result<(), Failure> {
+    if skip_confirmation {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
@@ -114,20 +122,20 @@ pub fn confirm_word(question: &str, word: &str, yes: bool) -> Result<(), Failure
     }
     say(&format!("{question} Type {word} to continue:"));
     let mut answer = String::new();
-    let read = io::stdin().lock().read_line(&mut answer);
-    if read.is_ok() && answer.trim() == word {
+    let result = io::stdin().lock().read_line(&mut answer);
+    if result.is_ok() && answer.trim() == word {
         Ok(())
     } else {
         Err(Failure::new(exit::REFUSED, "nothing was changed", ""))
     }
 }
 
-/// Asks, unless `yes` was given. Without a terminal nobody could answer: refused.
+/// Asks a yes-or-no question. `skip_confirmation` is the value of `--yes`.
 ///
 /// # Errors
 /// If the user declines, or there is no terminal.
-pub fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
-    if yes {
+pub fn confirm(question: &str, skip_confirmation: bool) -> Result<(), Failure> {
+    if skip_confirmation {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
@@ -138,8 +146,8 @@ pub fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     }
     say(&format!("{question} [y/N]"));
     let mut answer = String::new();
-    let read = io::stdin().lock().read_line(&mut answer);
-    if read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes") {
+    let result = io::stdin().lock().read_line(&mut answer);
+    if result.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes") {
         Ok(())
     } else {
         Err(Failure::new(exit::REFUSED, "nothing was changed", ""))

@@ -1,6 +1,6 @@
-//! `YARD_MESSAGE_FILE`: our own messages as JSON lines, apart from a job's logs.
+//! `YARD_MESSAGE_FILE`: writes the messages of `yard` to a file as JSON lines.
 //!
-//! On standard error, a program cannot distinguish our messages from the lines that a job wrote.
+//! On standard error, a calling program could not distinguish them from the logs of a job.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -11,15 +11,19 @@ use yard_present::text::harmless;
 
 const VARIABLE: &str = "YARD_MESSAGE_FILE";
 
-/// Whether a program has asked for messages in a file.
+/// Whether the environment names a message file.
 pub(crate) fn is_set() -> bool {
     std::env::var_os(VARIABLE).is_some_and(|path| !path.is_empty())
 }
 
-/// Appends the messages in `text`. Returns false if the caller must print them instead.
+/// Appends the messages in `text` to the file. Returns false if the caller must print them instead.
 pub(crate) fn send(text: &str) -> bool {
-    let line = |yard_message| format!("{}\n", to_value(MessageLine { yard_message }));
-    is_set() && append(&messages(&harmless(text)).into_iter().map(line).collect::<String>())
+    if !is_set() {
+        return false;
+    }
+    let to_json_line = |yard_message| format!("{}\n", to_value(MessageLine { yard_message }));
+    let lines: String = messages(&harmless(text)).into_iter().map(to_json_line).collect();
+    append(&lines)
 }
 
 /// Appends JSON lines. Returns false if there is no file, or it cannot be written.
@@ -57,7 +61,8 @@ enum Level {
     Warning,
 }
 
-/// Each message starts a line with its label, such as `note:`. Indented lines continue it.
+/// Splits `text` into messages. Each unindented line starts one, and its label, such as `note:`,
+/// gives the level. Indented lines continue the previous message.
 fn messages(text: &str) -> Vec<Message> {
     let mut messages: Vec<Message> = Vec::new();
     for line in text.lines() {
@@ -81,13 +86,13 @@ mod tests {
 
     #[test]
     fn indented_lines_belong_to_the_preceding_message() {
-        let found = messages("job 8:\nwarning: lost\n  fix: retry\nnote: a warning: none");
-        let found: Vec<_> = found.iter().map(|message| (message.level, &*message.text)).collect();
+        let actual = messages("job 8:\nwarning: lost\n  fix: retry\nnote: a warning: none");
+        let actual: Vec<_> = actual.iter().map(|message| (message.level, &*message.text)).collect();
         let expected = [
             (Level::Info, "job 8:"),
             (Level::Warning, "warning: lost\n  fix: retry"),
             (Level::Note, "note: a warning: none"),
         ];
-        assert_eq!(found, expected);
+        assert_eq!(actual, expected);
     }
 }

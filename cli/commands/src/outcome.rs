@@ -1,28 +1,31 @@
-//! Exit codes for jobs that have ended.
+//! Maps the result of a finished job to an exit code.
 
 use crate::failure::exit;
 use yard_proto::v1;
 
-/// The highest signal of Linux.
+/// The highest signal number on Linux.
 const SIGNAL_MAX: i64 = 64;
+/// As in a shell, a process that a signal killed has this exit code plus the signal's number.
+const SIGNAL_EXIT_BASE: u8 = 128;
+const SIGKILL: u8 = 9;
 
-/// The exit code of `run` and `wait` for a job that has ended.
+/// The exit code of `yard run` and `yard wait` for a finished job.
 pub(crate) fn exit_code(job: &v1::Job) -> u8 {
     if v1::JobState::try_from(job.state) == Ok(v1::JobState::Succeeded) {
         return 0;
     }
     let Some(cause) = &job.cause else { return exit::NO_STATUS };
     match v1::ExitKind::try_from(cause.kind) {
-        // A code of 0 beside a failed job would look like a success.
+        // A job that failed must not exit with 0, even if its process did.
         Ok(v1::ExitKind::Exited) => match u8::try_from(cause.number) {
             Ok(0) | Err(_) => exit::NO_STATUS,
             Ok(code) => code,
         },
         Ok(v1::ExitKind::Signaled) if (1..=SIGNAL_MAX).contains(&cause.number) => {
-            128 + u8::try_from(cause.number).unwrap_or(0)
+            SIGNAL_EXIT_BASE + u8::try_from(cause.number).unwrap_or(0)
         }
-        // The kernel's own end is a SIGKILL.
-        Ok(v1::ExitKind::OutOfMemory | v1::ExitKind::NodeOutOfMemory) => 128 + 9,
+        // The kernel's OOM killer sends `SIGKILL`.
+        Ok(v1::ExitKind::OutOfMemory | v1::ExitKind::NodeOutOfMemory) => SIGNAL_EXIT_BASE + SIGKILL,
         Ok(v1::ExitKind::TimedOut) => exit::TIMED_OUT,
         Ok(_) | Err(_) => exit::NO_STATUS,
     }
@@ -40,7 +43,7 @@ mod tests {
     #[test]
     fn a_job_gives_its_own_code() {
         use v1::{ExitKind, JobState};
-        for (state, kind, number, code) in [
+        for (state, kind, status_or_signal, expected) in [
             (JobState::Succeeded, ExitKind::Exited, 0, 0),
             (JobState::Failed, ExitKind::Exited, 3, 3),
             (JobState::Failed, ExitKind::Exited, 0, 125),
@@ -53,7 +56,11 @@ mod tests {
             (JobState::Failed, ExitKind::NodeLost, 0, 125),
             (JobState::Cancelled, ExitKind::Cancelled, 0, 125),
         ] {
-            assert_eq!(exit_code(&job(state, kind, number)), code, "{kind:?} {number}");
+            assert_eq!(
+                exit_code(&job(state, kind, status_or_signal)),
+                expected,
+                "{kind:?} {status_or_signal}"
+            );
         }
         assert_eq!(exit_code(&v1::Job::default()), 125);
     }

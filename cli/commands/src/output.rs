@@ -5,13 +5,13 @@ use crate::message_file;
 use std::io::{self, Write};
 use yard_present::text::harmless;
 
-/// Writes results to standard output, without colours unless it is a terminal.
+/// Writes a command's result to standard output. Strips colors unless that is a terminal.
 ///
 /// # Errors
-/// If it cannot be written. A reader that has gone away (`| head`) is no error.
+/// If the write fails. A closed pipe, as with `| head`, is not an error.
 pub fn put(text: &str) -> Result<(), Failure> {
-    let mut out = anstream::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    let mut stdout = anstream::stdout().lock();
+    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(Failure::local(&error, "is the disk full?"))
         }
@@ -19,7 +19,8 @@ pub fn put(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Says something to the user, on standard error. Nobody fails because nobody listens.
+/// Prints a message for the user on standard error, or appends it to `YARD_MESSAGE_FILE`. Write
+/// errors are ignored: a closed standard error must not fail the command.
 pub fn say(text: &str) {
     if !message_file::send(text) {
         let _ = writeln!(anstream::stderr().lock(), "{}", harmless(text));

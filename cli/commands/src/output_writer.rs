@@ -1,8 +1,8 @@
-//! Standard output and error, written by a thread of their own.
+//! Writes to standard output and standard error from a dedicated thread.
 //!
-//! Whoever reads there may take hours over one page. Meanwhile connections answer their pings, and
-//! signals are heard: nothing but that thread waits for a reader. Both go through one queue, so
-//! that on a terminal everything stands in the order in which it was said.
+//! A reader such as a pager may block a write for hours. Only that thread blocks, so connections
+//! still answer pings, and signals are still handled. Both streams share one queue, so that a
+//! terminal shows their bytes in the order in which they were queued.
 
 use crate::failure::Failure;
 use bytes::Bytes;
@@ -13,12 +13,12 @@ use std::sync::mpsc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Bytes that wait to be written; whoever has more waits with it.
+/// The number of queued bytes at which [`OutputWriter::ready`] starts to wait.
 const QUEUE_BYTES_MAX: u64 = 1 << 20;
-/// Pause where a pipe is full that another program has made so that nobody waits for it.
+/// The pause before a write to a full pipe is retried, if another program made it non-blocking.
 const FULL: Duration = Duration::from_millis(10);
 
-/// One of the two.
+/// Selects standard output or standard error, whether that is a pipe, a file or a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pipe {
     /// Standard output.
@@ -27,106 +27,114 @@ pub(crate) enum Pipe {
     Err,
 }
 
-/// What became of what was sent.
+/// The progress of the writer thread.
 #[derive(Clone, Debug, Default)]
 struct Written {
+    /// The bytes that were written, or discarded because their stream is closed.
     bytes: u64,
-    /// Who has no reader any more, or could not be written.
+    /// For each [`Pipe`], whether its reader has exited or a write has failed.
     closed: [bool; 2],
-    /// Why it could not. A reader that has gone away is no failure.
+    /// The last write error. A reader that has exited is not an error.
     failure: Option<Failure>,
 }
 
-/// The way to both.
+/// Queues bytes for the writer thread.
 #[derive(Debug)]
 pub(crate) struct OutputWriter {
     queue: mpsc::Sender<(Pipe, Bytes)>,
+    /// The total number of bytes queued so far.
     sent: u64,
     written: watch::Receiver<Written>,
 }
 
 impl OutputWriter {
-    /// Of this process.
+    /// Starts a writer for the standard output and standard error of this process.
     ///
     /// # Errors
-    /// If the system gives no more files or threads.
+    /// If the file descriptors cannot be duplicated, or the thread cannot be started.
     pub(crate) fn open() -> Result<OutputWriter, Failure> {
-        let own = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from);
-        let files = own(io::stdout().as_fd()).and_then(|out| Ok([out, own(io::stderr().as_fd())?]));
+        let duplicate = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from);
+        let files = duplicate(io::stdout().as_fd())
+            .and_then(|stdout| Ok([stdout, duplicate(io::stderr().as_fd())?]));
         files.and_then(OutputWriter::to).map_err(|error| Failure::local(&error, ""))
     }
 
+    /// Starts a writer for `files`, which are indexed by [`Pipe`].
     fn to(files: [File; 2]) -> io::Result<OutputWriter> {
-        let (queue, queued) = mpsc::channel();
-        let (progress, written) = watch::channel(Written::default());
-        // It ends with the process: nothing else could give a write up that nobody reads.
+        let (queue, queue_rx) = mpsc::channel();
+        let (progress_tx, progress_rx) = watch::channel(Written::default());
+        // The thread is never joined: only the exit of the process can abort a blocked write.
         std::thread::Builder::new()
             .name("outlet".into())
-            .spawn(move || write(&files, &queued, &progress))?;
-        Ok(OutputWriter { queue, sent: 0, written })
+            .spawn(move || write(&files, &queue_rx, &progress_tx))?;
+        Ok(OutputWriter { queue, sent: 0, written: progress_rx })
     }
 
-    /// Sends bytes on their way.
+    /// Queues bytes without blocking. Call [`OutputWriter::ready`] to limit the queue's size.
     pub(crate) fn push(&mut self, pipe: Pipe, bytes: impl Into<Bytes>) {
         let bytes = bytes.into();
         if !bytes.is_empty() {
             self.sent += bytes.len() as u64;
-            // The thread ends after this does.
+            // The send cannot fail: the thread runs until this sender is dropped.
             let _ = self.queue.send((pipe, bytes));
         }
     }
 
-    /// Waits until there is room for more. May be dropped and called again.
+    /// Waits until the queue has space for more bytes. Cancel-safe.
     pub(crate) async fn ready(&mut self) {
-        let sent = self.sent;
-        let has_room = |written: &Written| sent - written.bytes < QUEUE_BYTES_MAX;
-        let _ = self.written.wait_for(has_room).await;
+        let pushed_bytes = self.sent;
+        let has_space = |progress: &Written| pushed_bytes - progress.bytes < QUEUE_BYTES_MAX;
+        let _ = self.written.wait_for(has_space).await;
     }
 
-    /// Waits until all is written. May be dropped and called again.
+    /// Waits until all queued bytes are written. Cancel-safe.
     ///
     /// # Errors
-    /// If something could not be.
+    /// If a write has failed.
     pub(crate) async fn flush(&mut self) -> Result<(), Failure> {
-        let sent = self.sent;
-        let _ = self.written.wait_for(|written| written.bytes == sent).await;
+        let pushed_bytes = self.sent;
+        let _ = self.written.wait_for(|progress| progress.bytes == pushed_bytes).await;
         self.check()
     }
 
+    /// Checks for write errors so far, without waiting.
+    ///
     /// # Errors
-    /// If something could not be written.
+    /// If a write has failed.
     pub(crate) fn check(&self) -> Result<(), Failure> {
         self.written.borrow().failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Whether nobody reads there any more.
+    /// Whether a stream's reader has exited, or a write to it has failed.
     pub(crate) fn is_closed(&self, pipe: Pipe) -> bool {
         self.written.borrow().closed[pipe as usize]
     }
 }
 
+/// The writer thread: writes queued bytes until the [`OutputWriter`] is dropped.
 fn write(
     files: &[File; 2],
-    queued: &mpsc::Receiver<(Pipe, Bytes)>,
-    progress: &watch::Sender<Written>,
+    queue_rx: &mpsc::Receiver<(Pipe, Bytes)>,
+    progress_tx: &watch::Sender<Written>,
 ) {
-    for (pipe, bytes) in queued {
-        let at = pipe as usize;
-        // Bound first: nobody may hold it while a reader is waited for.
-        let closed = progress.borrow().closed[at];
-        let written = if closed { Ok(()) } else { write_all(&files[at], &bytes) };
-        progress.send_modify(|all| {
-            all.bytes += bytes.len() as u64;
-            if let Err(error) = written {
-                all.closed[at] = true;
+    for (pipe, bytes) in queue_rx {
+        let pipe_index = pipe as usize;
+        // Copy the flag, so that the watch channel's lock is not held during a blocking write.
+        let is_closed = progress_tx.borrow().closed[pipe_index];
+        let result = if is_closed { Ok(()) } else { write_all(&files[pipe_index], &bytes) };
+        progress_tx.send_modify(|progress| {
+            progress.bytes += bytes.len() as u64;
+            if let Err(error) = result {
+                progress.closed[pipe_index] = true;
                 if error.kind() != io::ErrorKind::BrokenPipe {
-                    all.failure = Some(Failure::local(&error, "is the disk full?"));
+                    progress.failure = Some(Failure::local(&error, "is the disk full?"));
                 }
             }
         });
     }
 }
 
+/// Like [`Write::write_all`], but also retries if the file is non-blocking and full.
 fn write_all(mut file: &File, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match file.write(bytes) {
@@ -153,34 +161,34 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_that_takes_its_time_holds_up_nothing_but_its_bytes() {
-        let (mut out, to_out) = pipe();
-        let (mut err, to_err) = pipe();
-        let mut writer = OutputWriter::to([to_out, to_err]).unwrap();
-        let much = vec![7; 3 << 20];
+        let (mut stdout_reader, stdout_file) = pipe();
+        let (mut stderr_reader, stderr_file) = pipe();
+        let mut writer = OutputWriter::to([stdout_file, stderr_file]).unwrap();
+        let large_payload = vec![7; 3 << 20];
         writer.push(Pipe::Err, "first");
-        writer.push(Pipe::Out, much.clone());
-        // Nobody reads yet; whoever waits for room can do something else.
-        let wait = timeout(Duration::from_millis(50), writer.ready()).await;
-        assert!(wait.is_err(), "there is no room");
-        let reads = std::thread::spawn(move || {
-            let mut all = Vec::new();
-            out.read_to_end(&mut all).map(|_| all)
+        writer.push(Pipe::Out, large_payload.clone());
+        // The pipe is not read yet, so `ready` stays pending without blocking the runtime.
+        let ready_result = timeout(Duration::from_millis(50), writer.ready()).await;
+        assert!(ready_result.is_err(), "the queue must be full");
+        let reader_thread = std::thread::spawn(move || {
+            let mut received = Vec::new();
+            stdout_reader.read_to_end(&mut received).map(|_| received)
         });
         writer.ready().await;
         writer.flush().await.unwrap();
         drop(writer);
-        assert!(reads.join().unwrap().unwrap() == much);
-        let mut progress = String::new();
-        err.read_to_string(&mut progress).unwrap();
-        assert_eq!(progress, "first");
+        assert!(reader_thread.join().unwrap().unwrap() == large_payload);
+        let mut stderr_text = String::new();
+        stderr_reader.read_to_string(&mut stderr_text).unwrap();
+        assert_eq!(stderr_text, "first");
     }
 
     #[tokio::test]
     async fn a_reader_that_has_gone_is_no_failure_and_a_full_disk_is_one() {
-        let (out, to_out) = pipe();
-        let full = File::options().write(true).open("/dev/full").unwrap();
-        drop(out);
-        let mut writer = OutputWriter::to([to_out, full]).unwrap();
+        let (stdout_reader, stdout_file) = pipe();
+        let full_device = File::options().write(true).open("/dev/full").unwrap();
+        drop(stdout_reader);
+        let mut writer = OutputWriter::to([stdout_file, full_device]).unwrap();
         writer.push(Pipe::Out, "x");
         writer.flush().await.unwrap();
         assert!(writer.is_closed(Pipe::Out) && !writer.is_closed(Pipe::Err));

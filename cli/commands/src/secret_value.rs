@@ -1,11 +1,12 @@
-//! The value of a secret, without the characters that editors and shells add to it.
+//! Removes the characters that editors and shells add to the value of a secret.
 
 use yard_common::decode;
 
 /// Invisible characters that are not white space: zero-width space and byte-order mark.
 const INVISIBLE: [char; 2] = ['\u{200b}', '\u{feff}'];
 
-/// A value, and what its user should know about it. Notes never quote the value.
+/// A cleaned value, with notes for the user on changes and likely mistakes. Notes never quote the
+/// value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Cleaned {
     pub(crate) value: Vec<u8>,
@@ -66,11 +67,11 @@ mod tests {
             (b"tok\xe2\x80\x8b\n", "white space"),
             (b"\xff\xfet\0o\0k\0\r\0\n\0", "UTF-16"),
         ];
-        for (saved, note) in cases {
-            let cleaned = clean(saved.into());
-            assert_eq!(cleaned.value, b"tok", "{saved:?}");
-            assert_eq!(cleaned.notes.len(), usize::from(!note.is_empty()), "{saved:?}");
-            assert!(cleaned.notes.concat().contains(note), "{saved:?}");
+        for (input, expected_note) in cases {
+            let cleaned = clean(input.into());
+            assert_eq!(cleaned.value, b"tok", "{input:?}");
+            assert_eq!(cleaned.notes.len(), usize::from(!expected_note.is_empty()), "{input:?}");
+            assert!(cleaned.notes.concat().contains(expected_note), "{input:?}");
         }
     }
 
@@ -83,9 +84,9 @@ mod tests {
             (b"\xff\xfe\x99\x31 ", 0),
             (b" \0 ", 0),
         ];
-        for (saved, notes) in cases {
-            let cleaned = clean(saved.into());
-            assert_eq!((&*cleaned.value, cleaned.notes.len()), (saved, notes));
+        for (input, note_count) in cases {
+            let cleaned = clean(input.into());
+            assert_eq!((&*cleaned.value, cleaned.notes.len()), (input, note_count));
         }
     }
 }

@@ -13,7 +13,7 @@ use yard_proto::v1;
 use yard_sdk::pages::{self, Rows};
 use yard_sdk::{Cluster, ConnectOptions, Error, Notice};
 
-/// Smaller uploads are over too soon to be worth a note.
+/// Smaller uploads finish too quickly to need a note.
 const UPLOAD_NOTE_BYTES_MIN: u64 = 16 << 20;
 
 /// A cluster, and the format in which results are printed.
@@ -50,7 +50,7 @@ impl Session {
         put(&item.render(self.format))
     }
 
-    /// Prints one row; the table formats print `text`.
+    /// Prints one row of a list as an object. The table formats print `text` instead.
     pub(crate) fn one(&self, kind: &'static str, row: &Row, text: &str) -> Result<(), Failure> {
         put(&render_one(kind, row, text, self.format))
     }
@@ -75,22 +75,25 @@ pub(crate) fn print_notice(notice: Notice) {
     }
 }
 
-/// Reports on a terminal that no coordinator has answered yet.
-pub fn on_wait(why: &str) {
+/// Notes that no coordinator has answered yet, if standard error is a terminal.
+pub fn on_wait(reason: &str) {
     if std::io::stderr().is_terminal() {
-        say(&format!("note: waiting for a coordinator ({why})"));
+        say(&format!("note: waiting for a coordinator ({reason})"));
     }
 }
 
-/// Reports why logs or a file do not arrive. That may last, so scripts get the note too.
-pub(crate) fn on_stream_wait(why: &str) {
-    say(&format!("note: waiting: {}", yard_present::text::harmless(why)));
+/// Notes why a stream of logs or file contents is stalled. A stall may be long, so the note is
+/// printed even without a terminal.
+pub(crate) fn on_stream_wait(reason: &str) {
+    say(&format!("note: waiting: {}", yard_present::text::harmless(reason)));
 }
 
-/// The rows of all pages of a list. Prints a note if there are too many.
-pub(crate) async fn all_pages<T, F>(page: impl FnMut(v1::Page) -> F) -> Result<Rows<T>, Failure>
+/// Fetches all pages of a list. Prints a note if the list is truncated.
+pub(crate) async fn all_pages<T, F>(
+    fetch_page: impl FnMut(v1::Page) -> F,
+) -> Result<Rows<T>, Failure>
 where
     F: Future<Output = Result<(Vec<T>, Option<v1::PageInfo>), ClientError>>,
 {
-    Ok(pages::all_pages(print_notice, page).await?)
+    Ok(pages::all_pages(print_notice, fetch_page).await?)
 }

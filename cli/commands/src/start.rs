@@ -1,4 +1,4 @@
-//! The start and the end of the program: its arguments, its runtime and its exit code.
+//! The entry point: parses the arguments, builds the Tokio runtime, and reports the exit code.
 
 use crate::args::{Cli, typos};
 use crate::failure::{Failure, exit};
@@ -13,15 +13,17 @@ pub fn start(
     long_version: &'static str,
     run: impl AsyncFnOnce(Cli) -> Result<u8, Failure>,
 ) -> ExitCode {
-    let words: Vec<String> =
-        std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    if let Err(failure) = typos::check_dashes(&words) {
+    let arguments: Vec<String> =
+        std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
+    if let Err(failure) = typos::check_dashes(&arguments) {
         return report(&failure);
     }
     let cli = match Cli::of(version, long_version, std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
-            if let Some(failure) = typos::advice(&words, &error, |file| Path::new(file).is_file()) {
+            if let Some(failure) =
+                typos::advice(&arguments, &error, |file| Path::new(file).is_file())
+            {
                 return report(&failure);
             }
             if error.use_stderr() && (wants_json() || message_file::is_set()) {
@@ -43,12 +45,12 @@ pub fn start(
         Err(error) => return report(&Failure::local(&error, "")),
     };
     let is_daemon = cli.command.is_daemon();
-    let ended = runtime.block_on(run(cli));
+    let result = runtime.block_on(run(cli));
     if !is_daemon {
-        // A prompt may still wait for input.
+        // Do not wait for blocking Tokio tasks: a prompt may still be reading standard input.
         runtime.shutdown_background();
     }
-    match ended {
+    match result {
         Ok(code) => code.into(),
         Err(failure) => report(&failure),
     }
@@ -58,6 +60,7 @@ fn wants_json() -> bool {
     std::env::var_os("YARD_ERROR_FORMAT").is_some_and(|format| format == "json")
 }
 
+/// Writes a failure to the message file or to standard error, and returns its exit code.
 fn report(failure: &Failure) -> ExitCode {
     if message_file::append(&failure.to_json()) {
         return failure.exit.into();

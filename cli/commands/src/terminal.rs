@@ -1,4 +1,4 @@
-//! The terminal of this process, while a remote program uses it.
+//! The local terminal: its modes, signals and input, for prompts and remote programs.
 
 use crate::failure::Failure;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -14,83 +14,86 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use yard_proto::v1::TerminalSize;
 
-/// Bytes that are read at a time; from a terminal far fewer come.
+/// The most bytes that are read from standard input at a time.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Pause before it is looked again whether a terminal is ours.
+/// The pause before the next check, while terminal input belongs to another process.
 const TAKEN: Duration = Duration::from_millis(50);
-/// What was read and not sent yet; whoever types faster waits.
+/// The most chunks that may be read but not yet sent. Reading pauses while the queue is full.
 const QUEUE_LEN_MAX: usize = 8;
 
-/// Whether people sit at both ends.
+/// Whether both standard input and standard output are terminals.
 pub(crate) fn is_there() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
-/// Its size; a common one if it has none.
+/// The terminal's size, or 80 by 24 if it is unknown.
 pub(crate) fn size() -> TerminalSize {
-    let own = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
-    own.map_or(TerminalSize { columns: 80, rows: 24 }, |size| TerminalSize {
+    let window_size =
+        tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
+    window_size.map_or(TerminalSize { columns: 80, rows: 24 }, |size| TerminalSize {
         columns: size.ws_col.into(),
         rows: size.ws_row.into(),
     })
 }
 
-/// What is typed is not shown. Dropped, the terminal is as it was.
+/// Keeps typed input hidden. Holds the original terminal modes, and restores them when dropped.
 #[derive(Debug)]
 pub(crate) struct Silent(Option<Termios>);
 
 impl Silent {
-    /// Hides it, if this is a terminal.
+    /// Disables echo, if standard input is a terminal.
     pub(crate) fn take() -> Silent {
-        let before = tcgetattr(io::stdin()).ok();
-        if let Some(before) = &before {
-            let mut silent = before.clone();
-            silent.local_modes.remove(LocalModes::ECHO);
-            let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &silent);
+        let original_modes = tcgetattr(io::stdin()).ok();
+        if let Some(original_modes) = &original_modes {
+            let mut modes = original_modes.clone();
+            modes.local_modes.remove(LocalModes::ECHO);
+            let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &modes);
         }
-        Silent(before)
+        Silent(original_modes)
     }
 }
 
 impl Drop for Silent {
     fn drop(&mut self) {
-        if let Some(before) = &self.0 {
-            let _ = tcsetattr(io::stdin(), OptionalActions::Flush, before);
+        if let Some(original_modes) = &self.0 {
+            let _ = tcsetattr(io::stdin(), OptionalActions::Flush, original_modes);
         }
     }
 }
 
-/// Keys go to the program as they are. Dropped, the terminal is as it was.
+/// Keeps the terminal in raw mode, so that keys reach the remote program unprocessed. Holds the
+/// original terminal modes, and restores them when dropped.
 #[derive(Debug)]
 pub(crate) struct Raw(Option<Termios>);
 
 impl Raw {
-    /// Takes the terminal. One that is none is left alone.
+    /// Enables raw mode, if standard input is a terminal.
     pub(crate) fn take() -> Raw {
-        let raw = Raw(tcgetattr(io::stdin()).ok());
-        raw.take_again();
-        raw
+        let guard = Raw(tcgetattr(io::stdin()).ok());
+        guard.take_again();
+        guard
     }
 
-    /// Leaves it alone.
+    /// A guard that does not change the terminal.
     pub(crate) fn none() -> Raw {
         Raw(None)
     }
 
-    /// Takes it once more: a shell gave it back as it likes it.
+    /// Sets raw mode. Needed again after a suspension, because the shell resets the terminal's
+    /// modes.
     pub(crate) fn take_again(&self) {
-        if let Some(before) = &self.0 {
-            let mut raw = before.clone();
-            raw.make_raw();
-            // One that cannot be changed still works, line by line.
-            let _ = tcsetattr(io::stdin(), OptionalActions::Now, &raw);
+        if let Some(original_modes) = &self.0 {
+            let mut modes = original_modes.clone();
+            modes.make_raw();
+            // Ignore errors: the terminal still works in line mode.
+            let _ = tcsetattr(io::stdin(), OptionalActions::Now, &modes);
         }
     }
 
-    /// Lets somebody else have it for a while.
+    /// Restores the original modes, for example before this process is suspended.
     pub(crate) fn give_back(&self) {
-        if let Some(before) = &self.0 {
-            let _ = tcsetattr(io::stdin(), OptionalActions::Now, before);
+        if let Some(original_modes) = &self.0 {
+            let _ = tcsetattr(io::stdin(), OptionalActions::Now, original_modes);
         }
     }
 }
@@ -101,90 +104,89 @@ impl Drop for Raw {
     }
 }
 
-/// What the system asks of whoever holds a terminal.
+/// The action that a signal requests of a process that uses the terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TerminalSignal {
-    /// It has another size now.
+    /// `SIGWINCH`: the terminal's size has changed.
     Resize,
-    /// To stop until it may go on.
+    /// `SIGTSTP`: suspend this process.
     Stop,
-    /// To go on.
+    /// `SIGCONT`: this process was resumed.
     GoOn,
-    /// To end, by this signal.
+    /// Exit because of the signal with this number.
     End(u8),
 }
 
-/// Signals after which a terminal must not be left as a program far away likes it.
+/// Listeners for the signals after which the terminal must be resized, restored or set to raw mode.
 #[derive(Debug)]
 pub(crate) struct Signals(Vec<(Signal, TerminalSignal)>);
 
 impl Signals {
-    /// Those that come from now on.
+    /// Starts to listen for the signals.
     ///
     /// # Errors
-    /// If the system does not tell of them.
+    /// If a signal handler cannot be installed.
     pub(crate) fn new() -> Result<Signals, Failure> {
-        let end = |kind: SignalKind| {
+        let terminating = |kind: SignalKind| {
             (kind, TerminalSignal::End(kind.as_raw_value().cast_unsigned() as u8))
         };
-        let all = [
-            end(SignalKind::hangup()),
-            end(SignalKind::interrupt()),
-            end(SignalKind::quit()),
-            end(SignalKind::terminate()),
+        let actions = [
+            terminating(SignalKind::hangup()),
+            terminating(SignalKind::interrupt()),
+            terminating(SignalKind::quit()),
+            terminating(SignalKind::terminate()),
             (SignalKind::window_change(), TerminalSignal::Resize),
             (SignalKind::from_raw(SystemSignal::TSTP.as_raw()), TerminalSignal::Stop),
             (SignalKind::from_raw(SystemSignal::CONT.as_raw()), TerminalSignal::GoOn),
         ];
-        let all = all.into_iter().map(|(kind, asked)| Ok((signal(kind)?, asked)));
-        let all: io::Result<Vec<_>> = all.collect();
-        all.map(Signals).map_err(|error| Failure::local(&error, ""))
+        let listeners = actions.into_iter().map(|(kind, action)| Ok((signal(kind)?, action)));
+        let listeners: io::Result<Vec<_>> = listeners.collect();
+        listeners.map(Signals).map_err(|error| Failure::local(&error, ""))
     }
 
-    /// The next one. May be dropped and called again.
+    /// Waits for the next signal. Cancel-safe.
     pub(crate) async fn next(&mut self) -> TerminalSignal {
         poll_fn(|cx| {
-            let mut came = self
-                .0
-                .iter_mut()
-                .filter_map(|(signal, asked)| signal.poll_recv(cx).is_ready().then_some(*asked));
-            came.next().map_or(Poll::Pending, Poll::Ready)
+            let mut received_actions = self.0.iter_mut().filter_map(|(listener, action)| {
+                listener.poll_recv(cx).is_ready().then_some(*action)
+            });
+            received_actions.next().map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 }
 
-/// Stops this process until somebody lets it go on.
+/// Suspends this process until it receives `SIGCONT`.
 pub(crate) fn stop() {
-    // It can always stop itself.
+    // This cannot fail: a process may always signal itself.
     let _ = kill_process(getpid(), SystemSignal::STOP);
 }
 
-/// What is typed, or comes through a pipe, until its end.
+/// Starts a thread that sends chunks of standard input to the returned channel, until end of file.
 ///
-/// A thread of its own reads it, which ends with the process: nothing else could give a read from
-/// a terminal up.
+/// The thread is never joined: only the exit of the process can abort a blocked terminal read.
 pub(crate) fn typed(is_raw: bool) -> mpsc::Receiver<Vec<u8>> {
-    let (out, typed) = mpsc::channel(QUEUE_LEN_MAX);
-    std::thread::spawn(move || read_typed(is_raw, |bytes| out.blocking_send(bytes).is_ok()));
-    typed
+    let (chunk_tx, chunk_rx) = mpsc::channel(QUEUE_LEN_MAX);
+    std::thread::spawn(move || read_typed(is_raw, |bytes| chunk_tx.blocking_send(bytes).is_ok()));
+    chunk_rx
 }
 
-/// Reads what is typed, or comes through a pipe, until its end or until nobody takes it. A terminal
-/// that we have not taken ourselves may be somebody else's meanwhile.
-pub(crate) fn read_typed(is_raw: bool, mut take: impl FnMut(Vec<u8>) -> bool) {
-    let is_shared = io::stdin().is_terminal() && !is_raw;
+/// Passes chunks of standard input to `on_chunk`, until end of file or until it returns false.
+/// Unless this process has set raw mode (`is_raw`), another process may be using the terminal, and
+/// its input is left unread.
+pub(crate) fn read_typed(is_raw: bool, mut on_chunk: impl FnMut(Vec<u8>) -> bool) {
+    let is_shared_terminal = io::stdin().is_terminal() && !is_raw;
     let mut buffer = [0; CHUNK_BYTES];
     loop {
-        if is_shared && !is_ours() {
+        if is_shared_terminal && !is_ours() {
             std::thread::sleep(TAKEN);
             continue;
         }
         match io::stdin().lock().read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Ok(0) | Err(_) => return,
-            Ok(count) => {
-                if !take(buffer[..count].to_vec()) {
+            Ok(read_len) => {
+                if !on_chunk(buffer[..read_len].to_vec()) {
                     return;
                 }
             }
@@ -192,13 +194,13 @@ pub(crate) fn read_typed(is_raw: bool, mut take: impl FnMut(Vec<u8>) -> bool) {
     }
 }
 
-/// Waits until something is typed; whether it is for us. It is not in the background, nor if the
-/// reader of our output has taken the terminal for its keys, as `less` does.
+/// Waits for terminal input, and returns whether this process may read it. It may not while it is
+/// in the background, or while a pager such as `less` has left line mode to read single keys.
 fn is_ours() -> bool {
     let stdin = io::stdin();
     let mut fds = [PollFd::new(&stdin, PollFlags::IN)];
     let _ = poll(&mut fds, None);
-    let has_lines =
+    let is_line_mode =
         tcgetattr(&stdin).is_ok_and(|modes| modes.local_modes.contains(LocalModes::ICANON));
-    has_lines && tcgetpgrp(&stdin).is_ok_and(|group| group == getpgrp())
+    is_line_mode && tcgetpgrp(&stdin).is_ok_and(|foreground_group| foreground_group == getpgrp())
 }
