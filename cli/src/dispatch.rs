@@ -10,11 +10,12 @@ use yard_cli::failure::Failure;
 use yard_cli::output::put;
 use yard_coordinator::Build;
 
-/// Runs a command, and returns its exit code.
+/// Runs a command, and returns its exit code. `setting_names` are the cluster settings that `yard
+/// config set` accepts.
 pub(crate) async fn run(
     cli: Cli,
     build: Build,
-    settings: &'static [&'static str],
+    setting_names: &'static [&'static str],
 ) -> Result<u8, Failure> {
     if let Command::Pool(PoolCommand::Create(args) | PoolCommand::Set(args)) = &cli.command
         && let Some(provider) = &args.provisioning.provider
@@ -54,7 +55,7 @@ pub(crate) async fn run(
         }
         _ => {
             let check_registry_login = yard_agent_images::check_login;
-            yard_cli::run(cli, Program { settings, check_registry_login }).await
+            yard_cli::run(cli, Program { settings: setting_names, check_registry_login }).await
         }
     }
 }

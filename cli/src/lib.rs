@@ -19,26 +19,26 @@ mod report;
 use std::process::ExitCode;
 use yard_coordinator::Build;
 
-/// Runs the program: reads its words, does what they say, and returns how it ends.
+/// Runs the command on the command line, and returns its exit code.
 #[must_use]
 pub fn main(build: Build) -> ExitCode {
     main_with_settings(build, &[])
 }
 
-/// Runs a version of the program whose `yard config set` accepts these names.
+/// Like [`main`], for a version of the program whose `yard config set` accepts `setting_names`.
 #[must_use]
-pub fn main_with_settings(build: Build, settings: &'static [&'static str]) -> ExitCode {
-    if let Some(code) = helper() {
-        return code;
+pub fn main_with_settings(build: Build, setting_names: &'static [&'static str]) -> ExitCode {
+    if let Some(exit_code) = helper() {
+        return exit_code;
     }
     // clap takes only static strings.
     yard_cli::start(build.version, build.long_version().leak(), |cli| {
-        dispatch::run(cli, build, settings)
+        dispatch::run(cli, build, setting_names)
     })
 }
 
-/// What agents and launchers run this program as; no user types it. It comes before any thread: a
-/// shim has one.
+/// Runs an internal subprogram, such as a shim, if the first argument names one. Only agents and
+/// launchers start these. Call this before any thread starts: a shim must be single-threaded.
 fn helper() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
     let name = arguments.next()?;

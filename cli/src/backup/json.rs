@@ -1,4 +1,4 @@
-//! The JSON of a verified backup.
+//! The JSON form of a verified backup, as `yard cluster snapshot show` prints it.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -96,10 +96,10 @@ impl Backup {
 }
 
 fn absent(losses: &Losses) -> Vec<AbsentData> {
-    let convert = |Loss { data, why, jobs }: Loss<'_>| AbsentData {
+    let to_absent_data = |Loss { data, why, jobs }: Loss<'_>| AbsentData {
         data: data.name(),
         job_ids: jobs.iter().map(|job| job.0).collect(),
         why: why.into(),
     };
-    losses.iter().map(convert).collect()
+    losses.iter().map(to_absent_data).collect()
 }

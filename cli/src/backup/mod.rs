@@ -25,24 +25,23 @@ pub(crate) async fn run(global: &Global, command: &SnapshotCommand) -> Result<u8
             let session = Session::open(global).await?;
             let passphrase = args.keys.then(|| new_passphrase(args.passphrase_file.as_deref()));
             let passphrase = passphrase.transpose()?;
-            let code = save::save(&session, args, passphrase.as_deref().map(Vec::as_slice)).await;
+            let result = save::save(&session, args, passphrase.as_deref().map(Vec::as_slice)).await;
             session.remember_members();
-            code
+            result
         }
     }
 }
 
-/// Verifies a backup and describes it. Fails afterwards if it is damaged or incomplete.
+/// Verifies a backup, and prints its description. Then fails if it is damaged or incomplete.
 async fn show(global: &Global, path: &Path) -> Result<u8, Failure> {
-    let unopened = |error| refused(&BackupError::Io(path.into(), "open", error));
-    let file = File::open(path).map_err(unopened)?;
-    let size = file.metadata().map_or(0, |file| file.len());
+    let open_failure = |error| refused(&BackupError::Io(path.into(), "open", error));
+    let file = File::open(path).map_err(open_failure)?;
+    let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
     let mut progress = Progress::start();
-    let mut on_read = |bytes| progress.read("verifying", bytes, size);
-    let verified =
-        backup::verify((file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
+    let mut on_read = |bytes| progress.read("verifying", bytes, size_bytes);
+    let result = backup::verify((file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
     drop(progress);
-    let (head, report) = verified.map_err(|error| refused(&error))?;
+    let (head, report) = result.map_err(|error| refused(&error))?;
     put(&view::verified(&head, &report).render(global.output.unwrap_or_default()))?;
     view::warnings(&head, &report).iter().for_each(|line| say(line));
     let hint = "save another backup; `yard coordinator restore` can restore the rest of this one";
@@ -58,7 +57,7 @@ async fn show(global: &Global, path: &Path) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// A backup that cannot be used.
+/// The failure for a backup that cannot be used.
 pub(crate) fn refused(error: &BackupError) -> Failure {
     let hint = if error.spares_the_state() {
         "use another backup, or restore the intact part with `yard coordinator restore \

@@ -1,4 +1,4 @@
-//! The progress of a long transfer, on standard error.
+//! Shows the progress of a long transfer on standard error.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
@@ -6,13 +6,16 @@ use yard_cli::output::say;
 
 /// The time between updates on a terminal, where each replaces the previous one.
 const ON_TERMINAL: Duration = Duration::from_millis(200);
-/// The same in a log, where each is a line.
+/// The time between updates without a terminal, where each adds a line.
 const IN_LOG: Duration = Duration::from_secs(10);
+/// The escape sequence that erases the terminal's current line.
 const CLEAR: &str = "\r\x1b[K";
 
-/// Shows nothing for a short transfer. Dropping it clears the terminal's line.
+/// A progress line, which first appears after one update interval. Dropping it erases the line from
+/// a terminal.
 pub(crate) struct Progress {
     is_terminal: bool,
+    /// Whether the terminal currently shows the line.
     is_drawn: bool,
     shown: Instant,
 }
@@ -22,21 +25,28 @@ impl Progress {
         Progress { is_terminal: stderr().is_terminal(), is_drawn: false, shown: Instant::now() }
     }
 
-    /// Shows the text, unless the last update was a moment ago.
-    pub(crate) fn update(&mut self, text: impl FnOnce() -> String) {
-        if self.shown.elapsed() < if self.is_terminal { ON_TERMINAL } else { IN_LOG } {
+    /// Shows the text from `make_text`, unless the update interval has not passed yet.
+    pub(crate) fn update(&mut self, make_text: impl FnOnce() -> String) {
+        let interval = if self.is_terminal { ON_TERMINAL } else { IN_LOG };
+        if self.shown.elapsed() < interval {
             return;
         }
-        (self.shown, self.is_drawn) = (Instant::now(), self.is_terminal);
-        if self.is_terminal { drop(write!(stderr(), "{CLEAR}{}", text())) } else { say(&text()) }
+        self.shown = Instant::now();
+        self.is_drawn = self.is_terminal;
+        if self.is_terminal {
+            let _ = write!(stderr(), "{CLEAR}{}", make_text());
+        } else {
+            say(&make_text());
+        }
     }
 
-    /// Shows how much of a file was read. A pipe has the size 0.
-    pub(crate) fn read(&mut self, verb: &str, bytes: u64, size: u64) {
-        let text = yard_present::text::bytes;
-        self.update(|| match size {
-            0 => format!("{verb}: {}", text(bytes)),
-            _ => format!("{verb}: {} of {}", text(bytes), text(size)),
+    /// Shows how much of a file has been read. `total_bytes` is 0 if the size is unknown, as for a
+    /// pipe.
+    pub(crate) fn read(&mut self, verb: &str, read_bytes: u64, total_bytes: u64) {
+        let format_bytes = yard_present::text::bytes;
+        self.update(|| match total_bytes {
+            0 => format!("{verb}: {}", format_bytes(read_bytes)),
+            _ => format!("{verb}: {} of {}", format_bytes(read_bytes), format_bytes(total_bytes)),
         });
     }
 }

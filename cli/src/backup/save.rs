@@ -1,6 +1,6 @@
 //! `yard cluster snapshot save`.
 //!
-//! **Invariant.** The file gets its name only after it was flushed, read back and verified.
+//! **Invariant.** The file gets its final name only after it was flushed, read back and verified.
 
 use super::progress::Progress;
 use super::view;
@@ -29,39 +29,39 @@ const RETRY: &str = "no backup was saved; run the command again";
 const INCOMPLETE: &str = "no backup was saved. Start any coordinator that is down, submit lost \
                           code again, `yard rm` jobs with lost outputs, or pass --allow-incomplete";
 
-/// Saves a backup, and reports what it lacks.
+/// Saves a backup, and reports any data that is missing from it.
 pub(super) async fn save(
     session: &Session,
     args: &SnapshotSaveArgs,
     passphrase: Option<&[u8]>,
 ) -> Result<u8, Failure> {
-    let file = &args.file;
+    let path = &args.file;
     let hint = "give the path of a new file in an existing directory";
-    let failed = |error: files::FileError| Failure::local(&error, hint);
-    if file.file_name().is_none() {
+    let to_failure = |error: files::FileError| Failure::local(&error, hint);
+    if path.file_name().is_none() {
         return Err(Failure::usage("the backup path has no file name", hint));
     }
-    if file.symlink_metadata().is_ok() {
-        let message = format!("{} already exists", file.display());
+    if path.symlink_metadata().is_ok() {
+        let message = format!("{} already exists", path.display());
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     let request = request(args, passphrase)?;
-    let fresh = AtomicFile::create(folder.unwrap_or(Path::new(".")), files::PRIVATE);
-    let mut fresh = fresh.map_err(failed)?;
-    let has_name = fresh.has_a_name();
-    let (head, report, size) = tokio::select! {
-        biased;
-        // It holds keys: a signal must not leave it behind.
-        stopped = stopped(), if has_name => return Err(stopped),
-        saved = download(session, (fresh.file(), file), request) => saved?,
-    };
+    let temp_file = AtomicFile::create(directory.unwrap_or(Path::new(".")), files::PRIVATE);
+    let mut temp_file = temp_file.map_err(to_failure)?;
+    let has_temp_name = temp_file.has_a_name();
+    let (head, report, size_bytes) = tokio::select! {
+            biased;
+            // The temporary file contains keys, so a signal must not leave it behind.
+    failure = stopped(), if has_temp_name => return Err(failure),
+            result = download(session, (temp_file.file(), path), request) => result?,
+        };
     if !report.missing.is_empty() && !args.allow_incomplete {
         return Err(view::incomplete("the backup would be incomplete", &report, INCOMPLETE));
     }
-    fresh.put(file).map_err(failed)?;
-    say(&view::line(&head, file));
-    say(&format!("verified {}: {}", text::bytes(size), view::stored(&report)));
+    temp_file.put(path).map_err(to_failure)?;
+    say(&view::line(&head, path));
+    say(&format!("verified {}: {}", text::bytes(size_bytes), view::stored(&report)));
     say("the backup contains the cluster's CA keys: anyone who can read it can impersonate \
          any user or node");
     if report.format < Some(FORMAT) {
@@ -81,7 +81,7 @@ pub(super) async fn save(
     Ok(0)
 }
 
-/// The cluster gets a key that is derived from the passphrase, and never the passphrase.
+/// Builds the request. It contains a key derived from the passphrase, never the passphrase itself.
 fn request(
     args: &SnapshotSaveArgs,
     passphrase: Option<&[u8]>,
@@ -93,13 +93,13 @@ fn request(
         ..v1::SaveBackupRequest::default()
     };
     let Some(passphrase) = passphrase else { return Ok(request) };
-    let recipe = Recipe::generate();
-    let key = recipe.key(passphrase).map_err(|error| Failure::local(&error, ""))?;
+    let kdf_params = Recipe::generate();
+    let key = kdf_params.key(passphrase).map_err(|error| Failure::local(&error, ""))?;
     let seal_keys_with = Some(v1::Secret::from(key.to_text().to_string()));
-    Ok(v1::SaveBackupRequest { seal_keys_with, seal_recipe: recipe.to_string(), ..request })
+    Ok(v1::SaveBackupRequest { seal_keys_with, seal_recipe: kdf_params.to_string(), ..request })
 }
 
-/// Waits for a signal that would kill the process.
+/// Waits for a signal that would kill the process, and returns the failure to report for it.
 async fn stopped() -> Failure {
     let mut signals = match Signals::install() {
         Ok(signals) => signals,
@@ -109,57 +109,63 @@ async fn stopped() -> Failure {
     Failure::new(exit::REFUSED, "the backup was interrupted by a signal", RETRY)
 }
 
-/// Writes the backup, and verifies the bytes that reached the disk. Also returns its size.
+/// Writes the backup to `file`, and verifies the bytes that reached the disk. Returns the backup's
+/// header, the verification report, and the size in bytes.
 async fn download(
     session: &Session,
     (file, path): (&mut File, &Path),
     request: v1::SaveBackupRequest,
 ) -> Result<(BackupHead, Report, u64), Failure> {
-    let unwritten = |error: std::io::Error| {
+    let write_failure = |error: std::io::Error| {
         let message = format!("cannot write {}: {error}", path.display());
         let hint = "no backup was saved; if the disk is full, free space or pass --no-copies";
         Failure::new(exit::REFUSED, message, hint)
     };
-    let mut pieces = open(session, request).await?;
+    let mut chunks = open(session, request).await?;
     let mut progress = Progress::start();
-    let mut size = 0;
-    while let Some(piece) = pieces.try_next().await.map_err(interrupted)? {
-        let v1::BackupPiece { data, items_done, items_total } = piece;
-        file.write_all(&data).map_err(unwritten)?;
-        size += data.len() as u64;
+    let mut size_bytes = 0;
+    while let Some(chunk) = chunks.try_next().await.map_err(interrupted)? {
+        let v1::BackupPiece { data, items_done, items_total } = chunk;
+        file.write_all(&data).map_err(write_failure)?;
+        size_bytes += data.len() as u64;
         progress.update(|| {
-            format!("saving: {}, {items_done} of {items_total} stored items", text::bytes(size))
+            format!(
+                "saving: {}, {items_done} of {items_total} stored items",
+                text::bytes(size_bytes)
+            )
         });
     }
-    file.sync_all().and_then(|()| file.rewind()).map_err(unwritten)?;
-    // Otherwise, the check would read the page cache.
+    file.sync_all().and_then(|()| file.rewind()).map_err(write_failure)?;
+    // Drop the cached pages, so that the verification reads from the disk.
     let _ = fadvise(&*file, 0, None, Advice::DontNeed);
-    let mut on_read = |bytes| progress.read("verifying", bytes, size);
-    let verified =
+    let mut on_read = |bytes| progress.read("verifying", bytes, size_bytes);
+    let result =
         backup::verify((&*file, path), Build::CURRENT.feature_level_max, &mut on_read).await;
-    let (head, report) = verified.map_err(|error| Failure::local(&error, RETRY))?;
+    let (head, report) = result.map_err(|error| Failure::local(&error, RETRY))?;
     if let Some(offset) = report.damage {
         let message = format!("{} is damaged at byte {offset} after writing it", path.display());
         return Err(Failure::new(exit::REFUSED, message, "no backup was saved; check the disk"));
     }
-    Ok((head, report, size))
+    Ok((head, report, size_bytes))
 }
 
-/// Falls back to the call of earlier versions, so that a cluster can be saved before its upgrade.
+/// Requests the backup stream. Falls back to the RPC of earlier versions, so that a cluster can be
+/// backed up before its upgrade.
 async fn open(
     session: &Session,
     request: v1::SaveBackupRequest,
 ) -> Result<BoxStream<'static, Result<v1::BackupPiece, ClientError>>, Failure> {
     match session.client.save_backup(request.clone()).await {
         Err(ClientError::Refused(refusal)) if refusal.status == yard_client::UNIMPLEMENTED => {}
-        pieces => return Ok(pieces?.map_err(ClientError::from).boxed()),
+        chunks => return Ok(chunks?.map_err(ClientError::from).boxed()),
     }
     let v1::SaveBackupRequest { omit_code, seal_keys_with, seal_recipe, .. } = request;
     let request = v1::SaveSnapshotRequest { with_code: !omit_code, seal_keys_with, seal_recipe };
-    let pieces = session.client.save_snapshot(request).await?.map_err(ClientError::from);
-    Ok(pieces.map_ok(|piece| v1::BackupPiece { data: piece.data, ..Default::default() }).boxed())
+    let chunks = session.client.save_snapshot(request).await?.map_err(ClientError::from);
+    Ok(chunks.map_ok(|chunk| v1::BackupPiece { data: chunk.data, ..Default::default() }).boxed())
 }
 
+/// The failure for an error in the middle of the backup stream.
 fn interrupted(error: ClientError) -> Failure {
     let failure = Failure::from(error);
     let is_incomplete = failure.code == Some(ErrorCode::IncompleteBackup.to_string());

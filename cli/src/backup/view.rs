@@ -1,4 +1,4 @@
-//! The text that describes a backup.
+//! Formats the descriptions of a backup, and the warnings about it.
 
 use super::json::Backup;
 use std::path::Path;
@@ -10,25 +10,25 @@ use yard_present::output::Item;
 use yard_present::text;
 use yard_present::view::facts;
 
-/// A backup that was written, in one line.
+/// Summarizes a saved backup in one line.
 pub(crate) fn line(head: &BackupHead, file: &Path) -> String {
-    let jobs = head.jobs;
-    let live = head.jobs_live;
-    let noun = if jobs == 1 { "job" } else { "jobs" };
+    let job_count = head.jobs;
+    let unfinished_count = head.jobs_live;
+    let noun = if job_count == 1 { "job" } else { "jobs" };
     let cluster = head.cluster;
     let file = file.display();
-    format!("{file}: cluster {cluster}, {jobs} {noun}, {live} unfinished")
+    format!("{file}: cluster {cluster}, {job_count} {noun}, {unfinished_count} unfinished")
 }
 
-/// The head of a backup, as a restore shows it before it reads the stored files.
-pub(crate) fn head(head: &BackupHead, secrets: u64) -> String {
-    facts(&head_facts(head, secrets))
+/// Formats a backup's header, which a restore shows before it reads the stored files.
+pub(crate) fn head(head: &BackupHead, secret_count: u64) -> String {
+    facts(&head_facts(head, secret_count))
 }
 
-fn head_facts(head: &BackupHead, secrets: u64) -> Vec<(&'static str, String)> {
-    let members = head.members.iter();
-    let places: Vec<String> = members.map(|(id, at)| format!("{id} at {at}")).collect();
-    let secrets = match (head.has_secret_keys, secrets) {
+fn head_facts(head: &BackupHead, secret_count: u64) -> Vec<(&'static str, String)> {
+    let coordinators: Vec<String> =
+        head.members.iter().map(|(id, address)| format!("{id} at {address}")).collect();
+    let secrets = match (head.has_secret_keys, secret_count) {
         (true, _) => "with their keys, encrypted with a passphrase".into(),
         (false, 0) => String::new(),
         (false, count) => format!("{count}, without their keys"),
@@ -40,13 +40,13 @@ fn head_facts(head: &BackupHead, secrets: u64) -> Vec<(&'static str, String)> {
         ("log", head.last.index.to_string()),
         ("jobs", format!("{} live of {} known", head.jobs_live, head.jobs)),
         ("nodes", head.nodes.to_string()),
-        ("members", places.join(", ")),
+        ("members", coordinators.join(", ")),
         ("secrets", secrets),
         ("version", format!("{}, feature level {}", head.version, head.feature_level)),
     ]
 }
 
-/// A backup that was read completely.
+/// Describes a backup that was read completely, as text and as JSON.
 pub(crate) fn verified(head: &BackupHead, report: &Report) -> Item {
     let id = head.cluster.to_string();
     let mut rows = head_facts(head, report.secrets);
@@ -56,23 +56,27 @@ pub(crate) fn verified(head: &BackupHead, report: &Report) -> Item {
     Item::new("Backup", id, value, facts(&rows))
 }
 
-/// The numbers of stored items.
+/// Formats the numbers of code uploads, output copies and log copies.
 pub(crate) fn stored(report: &Report) -> String {
-    let copies = |count: u64, of: &str| match count {
-        1 => format!("1 {of} copy"),
-        _ => format!("{count} {of} copies"),
+    let count_copies = |count: u64, kind: &str| match count {
+        1 => format!("1 {kind} copy"),
+        _ => format!("{count} {kind} copies"),
     };
-    let code = text::count(report.code, "code upload");
-    format!("{code}, {}, {}", copies(report.outputs, "output"), copies(report.logs, "log"))
+    let code_uploads = text::count(report.code, "code upload");
+    format!(
+        "{code_uploads}, {}, {}",
+        count_copies(report.outputs, "output"),
+        count_copies(report.logs, "log")
+    )
 }
 
-/// A line for each kind of data that was left out.
+/// A warning for each kind of data that was left out on purpose.
 pub(crate) fn omitted(report: &Report) -> Vec<String> {
     let source = if report.format.is_some() { "backup" } else { "data directory" };
     report.omitted.iter().map(|loss| format!("warning: not in the {source}: {loss}")).collect()
 }
 
-/// The same, and a line about secrets that the backup alone cannot restore.
+/// The [`omission_warnings`], and a warning if the backup has secrets without their keys.
 pub(crate) fn warnings(head: &BackupHead, report: &Report) -> Vec<String> {
     let mut lines = omitted(report);
     if report.secrets > 0 && !head.has_secret_keys {
@@ -85,13 +89,13 @@ pub(crate) fn warnings(head: &BackupHead, report: &Report) -> Vec<String> {
     lines
 }
 
-/// A sentence, followed by the list of missing data.
+/// Appends the list of missing data, if any, to `sentence`.
 pub(crate) fn missing(sentence: &str, report: &Report) -> String {
     let list: String = report.missing.iter().map(|loss| format!("\n  {loss}")).collect();
     if list.is_empty() { sentence.into() } else { format!("{sentence}. These are missing:{list}") }
 }
 
-/// The same as a failure.
+/// The failure for an incomplete backup: `sentence`, followed by the list of missing data.
 pub(crate) fn incomplete(sentence: &str, report: &Report, hint: &str) -> Failure {
     let failure = Failure::new(exit::REFUSED, missing(sentence, report), hint);
     Failure { code: Some(ErrorCode::IncompleteBackup.to_string()), ..failure }

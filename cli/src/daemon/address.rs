@@ -1,4 +1,5 @@
-//! `yard coordinator address`: the coordinators have new addresses, and none finds the others.
+//! `yard coordinator address`: records new coordinator addresses offline, for when the coordinators
+//! have moved and can no longer reach each other.
 
 use super::coordinator::{UNIT, options};
 use std::collections::BTreeMap;
@@ -12,16 +13,19 @@ use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{Build, OfflineError};
 use yard_sdk::error::chain;
 
-/// Shows where the coordinators are, or writes down where they are now.
+/// Records the new addresses in `args`, if any, and prints the addresses of all coordinators.
 pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Result<u8, Failure> {
     let options = options(&args.settings)?;
-    let new = args.addresses.iter().map(|(id, at)| (id.map(MemberId), at.clone()));
-    let new: BTreeMap<Option<MemberId>, String> = new.collect();
-    if new.len() != args.addresses.len() {
+    let new_addresses =
+        args.addresses.iter().map(|(id, address)| (id.map(MemberId), address.clone()));
+    let new_addresses: BTreeMap<Option<MemberId>, String> = new_addresses.collect();
+    if new_addresses.len() != args.addresses.len() {
         return Err(Failure::usage("a coordinator is listed twice", "list each coordinator once"));
     }
-    let known = yard_coordinator::readdress(&options.folder, &new, Arc::new(SystemEnv), build);
-    let known = known.await.map_err(|error| {
+    let result =
+        yard_coordinator::readdress(&options.folder, &new_addresses, Arc::new(SystemEnv), build)
+            .await;
+    let addresses = result.map_err(|error| {
         let hint = match &error {
             OfflineError::Runs => {
                 "stop the coordinator first; while there is a leader, `yard cluster status` \
@@ -32,15 +36,17 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
         };
         Failure::new(exit::REFUSED, chain(&error), hint)
     })?;
-    for (id, address) in &known.members {
-        let this = if *id == known.own { " (this one)" } else { "" };
-        match known.moved.get(id) {
-            Some(new) => say(&format!("coordinator {id}{this} moved from {address} to {new}")),
-            None => say(&format!("coordinator {id}{this} is at {address}")),
+    for (id, address) in &addresses.members {
+        let marker = if *id == addresses.own { " (this one)" } else { "" };
+        match addresses.moved.get(id) {
+            Some(new_address) => {
+                say(&format!("coordinator {id}{marker} moved from {address} to {new_address}"))
+            }
+            None => say(&format!("coordinator {id}{marker} is at {address}")),
         }
     }
-    if let Some(own) = known.moved.get(&known.own)
-        && is_deaf(options.listen, own)
+    if let Some(own_address) = addresses.moved.get(&addresses.own)
+        && is_deaf(options.listen, own_address)
     {
         say(&format!(
             "note: this coordinator is configured to listen on {}; update `listen` in its \
@@ -48,22 +54,24 @@ pub(crate) async fn address(args: &CoordinatorAddressArgs, build: Build) -> Resu
             options.listen
         ));
     }
-    if !new.is_empty() {
-        let next = super::next(UNIT, "yard coordinator run");
+    if !new_addresses.is_empty() {
+        let start_command = super::next(UNIT, "yard coordinator run");
         say(&format!(
-            "next: {next}, and start the other coordinators; the cluster then adopts the new \
-             addresses"
+            "next: {start_command}, and start the other coordinators; the cluster then adopts \
+             the new addresses"
         ));
     }
     Ok(0)
 }
 
-/// Whether a server that listens there surely does not hear who calls this address.
+/// Whether a server that listens on `listen` certainly cannot be reached at `address`. Only IP
+/// addresses are compared, not host names or ports.
 fn is_deaf(listen: SocketAddr, address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let called: Option<IpAddr> = host.parse().ok();
-    !listen.ip().is_unspecified() && called.is_some_and(|called| called != listen.ip())
+    let advertised_ip: Option<IpAddr> = host.parse().ok();
+    !listen.ip().is_unspecified()
+        && advertised_ip.is_some_and(|advertised_ip| advertised_ip != listen.ip())
 }
 
 #[cfg(test)]

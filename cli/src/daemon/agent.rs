@@ -1,4 +1,4 @@
-//! `yard agent`: a machine becomes a node, and the process of one node.
+//! `yard agent`: joins this machine to a cluster as a node, and runs its agent.
 
 use super::{absolute, log, settings};
 use std::path::{Path, PathBuf};
@@ -12,14 +12,15 @@ use yard_coordinator::Build;
 use yard_runtime::identity::{Token, TokenKind};
 use yard_sdk::error::chain;
 
-/// Where the settings are unless the command line says otherwise.
+/// The default path of the configuration file.
 pub(crate) const SETTINGS: &str = "/etc/yard/agent.toml";
 
-/// The program that shims run.
+/// The path of this executable, which also runs as shims and daemons.
 pub(crate) fn program() -> Result<PathBuf, Failure> {
     std::env::current_exe().map_err(|error| Failure::local(&error, ""))
 }
 
+/// Loads the agent's configuration. `directory` overrides its data directory.
 fn options(config: Option<&Path>, directory: Option<&Path>) -> Result<service::Options, Failure> {
     let mut options = match settings(config, SETTINGS) {
         Some(file) => service::Options::read(&file, program()?)
@@ -32,16 +33,16 @@ fn options(config: Option<&Path>, directory: Option<&Path>) -> Result<service::O
     Ok(options)
 }
 
-/// The settings of this file; the defaults, if there is none.
-pub(crate) fn options_at(settings: &Path) -> Result<service::Options, Failure> {
-    if settings.exists() {
-        options(Some(settings), None)
+/// Loads the configuration file at `config_path`, or returns the defaults if it does not exist.
+pub(crate) fn options_at(config_path: &Path) -> Result<service::Options, Failure> {
+    if config_path.exists() {
+        options(Some(config_path), None)
     } else {
         Ok(service::Options::new(service::Options::DIRECTORY.into(), program()?))
     }
 }
 
-/// Makes this machine a node.
+/// Runs `yard agent join`, which makes this machine a node.
 pub(crate) async fn join(args: &AgentJoinArgs) -> Result<u8, Failure> {
     let options = options(args.config.as_deref(), args.directory.as_deref())?;
     let token = match args.token.as_str() {
@@ -52,20 +53,20 @@ pub(crate) async fn join(args: &AgentJoinArgs) -> Result<u8, Failure> {
         Some(name) => name.clone(),
         None => host_name()?,
     };
-    let patience = Duration::from_millis(args.patience.ms());
-    let joined = enter(&options, &token, args.addresses.clone(), name, patience).await?;
-    say(&format!("this machine is node {} of cluster {}", joined.name, joined.cluster));
+    let retry_timeout = Duration::from_millis(args.patience.ms());
+    let node = enter(&options, &token, args.addresses.clone(), name, retry_timeout).await?;
+    say(&format!("this machine is node {} of cluster {}", node.name, node.cluster));
     say(&format!("next: {}", super::next("yard-agent", "yard agent run")));
     Ok(0)
 }
 
-/// Joins with the settings of an agent.
+/// Joins the cluster as the node `name`, with the agent configuration `options`.
 pub(crate) async fn enter(
     options: &service::Options,
     token: &str,
     addresses: Vec<String>,
     name: String,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> Result<join::Joined, Failure> {
     let hint = "ask an operator for a new token: yard node invite";
     let token = Token::parse_for(TokenKind::Join, token);
@@ -80,12 +81,12 @@ pub(crate) async fn enter(
         gpus_fake: options.gpus_fake,
         offered: options.offered,
         health: options.health.clone(),
-        retry_timeout: patience,
+        retry_timeout,
     };
     join::join(options).await.map_err(|error| Failure::local(&error, ""))
 }
 
-/// The name of this machine, as a node may have it.
+/// The host name of this machine, in lower case as node names require.
 pub(crate) fn host_name() -> Result<String, Failure> {
     let hint = "give the node a name: --name NAME";
     let text = std::fs::read_to_string("/proc/sys/kernel/hostname");
@@ -93,7 +94,7 @@ pub(crate) fn host_name() -> Result<String, Failure> {
     Ok(text.trim().to_ascii_lowercase())
 }
 
-/// Runs until a signal says stop, or something breaks. What runs on the node goes on.
+/// Runs the agent until a stop signal or a fatal error. The node's jobs keep running afterwards.
 pub(crate) async fn run(args: &AgentRunArgs, build: Build) -> Result<u8, Failure> {
     log(args.log_json)?;
     let mut options = options(args.config.as_deref(), args.directory.as_deref())?;

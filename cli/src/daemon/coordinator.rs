@@ -1,4 +1,4 @@
-//! `yard coordinator`: a new cluster, and the process of one coordinator.
+//! `yard coordinator`: creates or joins a cluster, and runs or resets a coordinator.
 
 use super::{absolute, log, settings};
 use crate::install::account::{self, Account};
@@ -24,11 +24,12 @@ use yard_runtime::shutdown::{Signal, Signals};
 use yard_sdk::context::{Contexts, Environment, check_name};
 use yard_sdk::error::chain;
 
-/// Where the settings are unless the command line says otherwise.
+/// The default path of the configuration file.
 pub(crate) const SETTINGS: &str = "/etc/yard/coordinator.toml";
-/// The unit of systemd that runs it.
+/// The name of the coordinator's systemd unit.
 pub(super) const UNIT: &str = "yard-coordinator";
 
+/// Loads the coordinator's configuration, and applies the flag that overrides its data directory.
 pub(super) fn options(args: &SettingsArgs) -> Result<Options, Failure> {
     let options = match settings(args.config.as_deref(), SETTINGS) {
         Some(file) => Options::read(&file)
@@ -36,12 +37,12 @@ pub(super) fn options(args: &SettingsArgs) -> Result<Options, Failure> {
         None => Options::new(PathBuf::from(Options::FOLDER), Options::LISTEN),
     };
     match &args.folder {
-        Some(folder) => Ok(options.in_folder(absolute(folder)?)),
+        Some(data_dir) => Ok(options.in_folder(absolute(data_dir)?)),
         None => Ok(options),
     }
 }
 
-/// The settings of a new coordinator, and the address by which it is to be reached.
+/// The configuration of a new coordinator, and the address that it advertises.
 pub(super) fn place(args: &PlaceArgs) -> Result<(Options, String), Failure> {
     let options = options(&args.settings)?;
     let address = match &args.address {
@@ -51,32 +52,32 @@ pub(super) fn place(args: &PlaceArgs) -> Result<(Options, String), Failure> {
     Ok((options, address))
 }
 
-/// The settings of this file; the defaults, if there is none.
-pub(crate) fn options_at(settings: &Path) -> Result<Options, Failure> {
-    if settings.exists() {
-        options(&SettingsArgs { config: Some(settings.into()), folder: None })
+/// Loads the configuration file at `config_path`, or returns the defaults if it does not exist.
+pub(crate) fn options_at(config_path: &Path) -> Result<Options, Failure> {
+    if config_path.exists() {
+        options(&SettingsArgs { config: Some(config_path.into()), folder: None })
     } else {
         Ok(Options::new(PathBuf::from(Options::FOLDER), Options::LISTEN))
     }
 }
 
-/// Makes a cluster, and the context of its first administrator.
+/// Creates a cluster, and a context for its first administrator.
 pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
     let options = options(&args.settings)?;
-    let folder = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&folder)?;
+    let contexts_dir = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&contexts_dir)?;
     if contexts.contexts.contains_key(&args.name) {
         let message = format!("context {:?} already exists", args.name);
         let hint = "give the cluster another name: --name NAME";
         return Err(Failure::new(exit::REFUSED, message, hint));
     }
-    let heir = heir(&options)?;
-    make(&options.folder, &args.address, &args.admin, args.unix.clone(), &mut |made| {
-        remember(&mut contexts, &folder, &args.name, made)
+    let owner = heir(&options)?;
+    make(&options.folder, &args.address, &args.admin, args.unix.clone(), &mut |cluster| {
+        remember(&mut contexts, &contexts_dir, &args.name, cluster)
     })
     .await?;
-    hand_over(&options.folder, heir)?;
+    hand_over(&options.folder, owner)?;
     say(&format!("created the cluster in {}", options.folder.display()));
     say(&format!("you are its administrator {}; the context is {}", args.admin, args.name));
     if args.unix.is_none() {
@@ -86,80 +87,89 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
              LOGIN`"
         ));
     }
-    let next = super::next(UNIT, "yard coordinator run");
-    say(&format!("next: {next}; then `yard node invite` for each machine"));
+    let start_command = super::next(UNIT, "yard coordinator run");
+    say(&format!("next: {start_command}; then `yard node invite` for each machine"));
     Ok(0)
 }
 
-/// Makes a cluster, and hands its administrator to `keep`.
+/// Creates a cluster in `data_dir`, and passes its administrator's identity to `on_created`.
 pub(crate) async fn make(
-    folder: &Path,
+    data_dir: &Path,
     address: &str,
     admin: &str,
-    unix: Option<String>,
-    keep: &mut dyn FnMut(&yard_coordinator::Initialised) -> Result<(), Failure>,
+    unix_login: Option<String>,
+    on_created: &mut dyn FnMut(&yard_coordinator::Initialised) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let options = InitOptions {
-        folder: folder.to_path_buf(),
+        folder: data_dir.to_path_buf(),
         address: address.to_string(),
         admin: admin.to_string(),
-        admin_unix: unix,
+        admin_unix: unix_login,
         build: Build::CURRENT,
     };
-    above(folder)?;
-    let made = yard_coordinator::init(options, Arc::new(SystemEnv)).await;
-    keep(&made.map_err(|error| Failure::local(&error, ""))?)
+    above(data_dir)?;
+    let result = yard_coordinator::init(options, Arc::new(SystemEnv)).await;
+    on_created(&result.map_err(|error| Failure::local(&error, ""))?)
 }
 
-/// Makes this machine a further coordinator.
+/// Runs `yard coordinator join`, which adds this machine to a cluster as a coordinator.
 pub(crate) async fn join(args: &CoordinatorJoinArgs, build: Build) -> Result<u8, Failure> {
     let (options, address) = place(&args.place)?;
     let token = match args.token.as_str() {
         "-" => all_of_standard_input()?.trim().to_string(),
         token => token.to_string(),
     };
-    let patience = Duration::from_millis(args.patience.ms());
-    let members = args.members.clone();
-    let heir = heir(&options)?;
-    let joined = enter(&options.folder, &token, members, &address, patience, build).await?;
-    hand_over(&options.folder, heir)?;
-    let member = joined.member;
-    let cluster = joined.cluster;
+    let retry_timeout = Duration::from_millis(args.patience.ms());
+    let coordinator_addresses = args.members.clone();
+    let owner = heir(&options)?;
+    let outcome =
+        enter(&options.folder, &token, coordinator_addresses, &address, retry_timeout, build)
+            .await?;
+    hand_over(&options.folder, owner)?;
+    let member = outcome.member;
+    let cluster = outcome.cluster;
     say(&format!("this machine is coordinator {member} of cluster {cluster}, at {address}"));
-    let next = super::next(UNIT, "yard coordinator run");
+    let start_command = super::next(UNIT, "yard coordinator run");
     say(&format!(
-        "next: {next}; it becomes a voter once it has caught up, if the number of voters is \
-         then odd"
+        "next: {start_command}; it becomes a voter once it has caught up, if the number of \
+         voters is then odd"
     ));
     Ok(0)
 }
 
-/// Joins, with the folder of a new member.
+/// Joins the cluster, and creates the new coordinator's data directory.
 pub(crate) async fn enter(
-    folder: &Path,
+    data_dir: &Path,
     token: &str,
-    members: Vec<String>,
+    coordinator_addresses: Vec<String>,
     address: &str,
-    patience: Duration,
+    retry_timeout: Duration,
     build: Build,
 ) -> Result<Joined, Failure> {
     let hint = "ask an administrator for a new token: yard cluster token";
     let token = Token::parse_for(TokenKind::Member, token);
     let token = token.map_err(|error| Failure::usage(chain(&error), hint))?;
-    above(folder)?;
+    above(data_dir)?;
     let address = address.to_string();
-    let folder = folder.to_path_buf();
-    let options = JoinOptions { folder, token, members, address, patience, build };
-    let joined = yard_coordinator::join(options).await;
-    joined.map_err(|error| {
-        let (code, hint) = match &error {
-            JoinError::Refused(refused)
-                if refused.reason == ErrorCode::VersionTooOld.to_string() =>
+    let data_dir = data_dir.to_path_buf();
+    let options = JoinOptions {
+        folder: data_dir,
+        token,
+        members: coordinator_addresses,
+        address,
+        patience: retry_timeout,
+        build,
+    };
+    let result = yard_coordinator::join(options).await;
+    result.map_err(|error| {
+        let (exit_code, hint) = match &error {
+            JoinError::Refused(refusal)
+                if refusal.reason == ErrorCode::VersionTooOld.to_string() =>
             {
                 (exit::REFUSED, "the token is still valid")
             }
-            JoinError::Refused(refused)
-                if refused.metadata.get("field").is_some_and(|field| field == "address") =>
+            JoinError::Refused(refusal)
+                if refusal.metadata.get("field").is_some_and(|field| field == "address") =>
             {
                 (exit::DENIED, "then join again; the token is still valid")
             }
@@ -175,94 +185,97 @@ pub(crate) async fn enter(
             ),
             _ => (exit::REFUSED, ""),
         };
-        Failure::new(code, chain(&error), hint)
+        Failure::new(exit_code, chain(&error), hint)
     })
 }
 
-/// Removes what a coordinator keeps here.
+/// Deletes the coordinator's data directory and sealing keys, after confirmation.
 pub(crate) fn reset(args: &CoordinatorResetArgs) -> Result<u8, Failure> {
     let options = options(&args.settings)?;
-    let folder = &options.folder;
-    let failed = |error: yard_coordinator::ResetError| Failure::local(&error, "");
-    let found = yard_coordinator::resident(folder).map_err(failed)?;
-    let who = match (found.member, found.cluster) {
+    let data_dir = &options.folder;
+    let to_failure = |error: yard_coordinator::ResetError| Failure::local(&error, "");
+    let summary = yard_coordinator::resident(data_dir).map_err(to_failure)?;
+    let description = match (summary.member, summary.cluster) {
         (Some(member), Some(cluster)) => format!("coordinator {member} of cluster {cluster}"),
         _ => "a coordinator whose certificate cannot be read".into(),
     };
-    say(&format!("{} is the data directory of {who}. A reset deletes:", folder.display()));
+    say(&format!(
+        "{} is the data directory of {description}. A reset deletes:",
+        data_dir.display()
+    ));
     say("  its certificate: it can rejoin only with `yard coordinator join`, under a new id");
     say("  its copy of the Raft log: if no other voter has one, all jobs are lost permanently");
     say("  its copy of the cluster's CA keys");
     say(&format!("  its copy of the secret encryption keys, in {}", options.keys.display()));
-    if found.has_job_data {
+    if summary.has_job_data {
         say(
             "  its uploaded code and its copies of outputs and logs: these may be the last copies, \
              unless `yard cluster remove` has moved them",
         );
     }
     say("if you plan to restore a backup here, copy the secret encryption keys first");
-    if let Some(member) = found.member {
+    if let Some(member) = summary.member {
         say(&format!(
             "unless you are deleting the cluster, remove this coordinator first, while it is \
              running: yard cluster remove {member}"
         ));
     }
     confirm("Delete this data?", args.yes)?;
-    yard_coordinator::reset(folder, &options.keys).map_err(failed)?;
-    say(&format!("{} removed", folder.display()));
+    yard_coordinator::reset(data_dir, &options.keys).map_err(to_failure)?;
+    say(&format!("{} removed", data_dir.display()));
     Ok(0)
 }
 
-/// The account that gets what this process is about to make: that of the settings, if root makes
-/// it.
+/// The account that must own the files that this process creates: the configured `user` if this
+/// process runs as root, and otherwise `None`.
 pub(super) fn heir(options: &Options) -> Result<Option<Account>, Failure> {
     let Some(name) = options.user.as_deref() else { return Ok(None) };
     if !rustix::process::geteuid().is_root() {
         return Ok(None);
     }
-    let found = account::find(name)?;
-    let missing = || {
+    let owner = account::find(name)?;
+    let missing_account_failure = || {
         let message = format!("there is no account {name} on this machine");
         Failure::new(exit::REFUSED, message, "create it with `yard coordinator install`")
     };
-    found.ok_or_else(missing).map(Some)
+    owner.ok_or_else(missing_account_failure).map(Some)
 }
 
-/// Hands a folder to the account that is to have it.
-pub(super) fn hand_over(folder: &Path, heir: Option<Account>) -> Result<(), Failure> {
-    let Some(account) = heir else { return Ok(()) };
-    let hint = format!("run: chown -R {}:{} {}", account.uid, account.gid, folder.display());
-    account::hand_over(folder, account).map_err(|error| Failure::local(&error, hint))
+/// Changes the owner of a directory and its contents to `owner`, if there is one.
+pub(super) fn hand_over(directory: &Path, owner: Option<Account>) -> Result<(), Failure> {
+    let Some(account) = owner else { return Ok(()) };
+    let hint = format!("run: chown -R {}:{} {}", account.uid, account.gid, directory.display());
+    account::hand_over(directory, account).map_err(|error| Failure::local(&error, hint))
 }
 
-/// Hands over the keys of secrets that root has put back.
-pub(super) fn hand_over_keys(keys: &Path, heir: Option<Account>) -> Result<(), Failure> {
-    let Some(account) = heir.filter(|_| keys.exists()) else { return Ok(()) };
-    hand_over(keys, heir)?;
-    let hint = format!("run: chown {}:{} {}/*.key", account.uid, account.gid, keys.display());
-    account::hand_over_files(keys, account).map_err(|error| Failure::local(&error, hint))
+/// Changes the owner of the key directory, and of the sealing keys that root restored into it.
+pub(super) fn hand_over_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), Failure> {
+    let Some(account) = owner.filter(|_| keys_dir.exists()) else { return Ok(()) };
+    hand_over(keys_dir, owner)?;
+    let hint = format!("run: chown {}:{} {}/*.key", account.uid, account.gid, keys_dir.display());
+    account::hand_over_files(keys_dir, account).map_err(|error| Failure::local(&error, hint))
 }
 
-/// Refuses to run as another account than that of the settings: what it wrote could not be read by
-/// the service any more.
+/// Refuses to run as any account but the configured one, because the service could not read the
+/// files that another account writes.
 fn check_account(user: Option<&str>) -> Result<(), Failure> {
     let Some(name) = user else { return Ok(()) };
-    let own = rustix::process::geteuid().as_raw();
+    let own_uid = rustix::process::geteuid().as_raw();
     match account::find(name) {
-        Ok(found) if found.is_none_or(|account| account.uid != own) => {
+        Ok(configured) if configured.is_none_or(|account| account.uid != own_uid) => {
             let message = format!("the coordinator is configured to run as {name}");
             let hint = format!("systemctl start {UNIT}; or sudo -u {name} yard coordinator run");
             Err(Failure::new(exit::REFUSED, message, hint))
         }
-        // One that cannot be looked up is no reason to stand still.
+        // A failed account lookup must not keep the coordinator from starting.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Makes the folder above a new one.
-pub(super) fn above(folder: &Path) -> Result<(), Failure> {
+/// Creates the parent directory of `directory`.
+pub(super) fn above(directory: &Path) -> Result<(), Failure> {
     let hint = "create the parent directory, or run as root";
-    match folder.parent() {
+    match directory.parent() {
         Some(parent) => {
             std::fs::create_dir_all(parent).map_err(|error| Failure::local(&error, hint))
         }
@@ -270,19 +283,19 @@ pub(super) fn above(folder: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Adds the context of a new cluster.
+/// Saves a context for a new cluster, with its administrator's identity.
 pub(crate) fn remember(
     contexts: &mut Contexts,
-    folder: &Path,
+    contexts_dir: &Path,
     name: &str,
-    made: &yard_coordinator::Initialised,
+    cluster: &yard_coordinator::Initialised,
 ) -> Result<(), Failure> {
-    let own = contexts.add(folder, name, vec![made.address.clone()]);
-    made.admin.save(&own).map_err(|error| Failure::local(&error, ""))?;
-    Ok(contexts.save(folder)?)
+    let identity_path = contexts.add(contexts_dir, name, vec![cluster.address.clone()]);
+    cluster.admin.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
+    Ok(contexts.save(contexts_dir)?)
 }
 
-/// Runs until a signal says stop, or something breaks.
+/// Runs the coordinator until a stop signal or a fatal error.
 pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, Failure> {
     yard_allocator::use_mimalloc();
     log(args.log_json)?;
@@ -292,25 +305,27 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
     }
     options.build = build;
     check_account(options.user.as_deref())?;
-    let manager = Manager::of_process();
+    let service_manager = Manager::of_process();
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
     let service = match Service::start(options, Arc::new(SystemEnv)).await {
         Ok(service) => service,
         Err(error) => return Err(failure(&error)),
     };
     let handle = service.handle();
-    let ended = service.wait();
-    tokio::pin!(ended);
-    // It listens; whether there is a leader is not for this machine to say.
-    manager.ready();
-    let mut pulse = manager.pulse();
+    let service_exit = service.wait();
+    tokio::pin!(service_exit);
+    // Ready means listening. Whether there is a leader also depends on other machines.
+    service_manager.ready();
+    let mut watchdog = service_manager.pulse();
     loop {
         tokio::select! {
-            outcome = &mut ended => return outcome.map(|()| 0).map_err(|error| failure(&error)),
-            () = pulse.beat() => manager.alive(),
+            outcome = &mut service_exit => {
+                return outcome.map(|()| 0).map_err(|error| failure(&error));
+            }
+            () = watchdog.beat() => service_manager.alive(),
             signal = signals.next() => match signal {
                 Signal::Stop => {
-                    manager.stopping();
+                    service_manager.stopping();
                     handle.shutdown();
                 }
                 Signal::Reload => {
@@ -323,8 +338,9 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: Build) -> Result<u8, F
     }
 }
 
+/// Converts a fatal error to a failure, with the exit code that the systemd unit relies on.
 fn failure(error: &ServeError) -> Failure {
-    let code = match error {
+    let exit_code = match error {
         _ if error.is_of_folder() => EXIT_FOLDER,
         _ if error.is_of_version() => EXIT_VERSION,
         ServeError::Fatal(_) | ServeError::Part(_) => EXIT_CODE,
@@ -349,7 +365,7 @@ fn failure(error: &ServeError) -> Failure {
         }
         _ => "",
     };
-    let mut failure = Failure::new(code, yard_sdk::error::chain(error), hint);
+    let mut failure = Failure::new(exit_code, yard_sdk::error::chain(error), hint);
     failure.code = error.code().map(|code| code.to_string());
     failure
 }

@@ -1,5 +1,5 @@
-//! `yard coordinator login`: the way in for whoever owns the machines, when no administrator has a
-//! login that is good any more.
+//! `yard coordinator login`: restores administrator access from a coordinator's machine, for when
+//! no administrator has valid credentials.
 
 use super::coordinator::options;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,16 +18,18 @@ use yard_runtime::tls::{ClientTls, Expect, channel};
 use yard_sdk::context::{Contexts, Environment, check_name};
 use yard_sdk::error::chain;
 
-/// Users that are looked at: administrators are among the first.
+/// How many user ids are tried. Administrators are usually among the first users.
 const USERS_MAX: u32 = 256;
+/// A `from_wall_ms` that leaves a certificate dated at the current time.
+const NO_EARLIEST_TIME: u64 = 0;
 
-/// Logs in as an administrator, with the keys that the coordinator of this machine has.
+/// Logs in as an administrator, with a certificate signed by the CA key of the local coordinator.
 pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
     check_name(&args.name)?;
     let options = options(&args.settings)?;
     let address = args.address.clone().unwrap_or_else(|| near(options.listen).to_string());
-    let config = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&config)?;
+    let contexts_dir = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&contexts_dir)?;
     let (identity, user) = match find(&options.folder, &address, args.user.as_deref()).await? {
         Some((identity, user)) => (identity, Some(user)),
         None if args.user.is_some() => {
@@ -35,12 +37,12 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
             let hint = "omit --user to log in as the first administrator, or wait for a leader";
             return Err(Failure::new(exit::UNREACHABLE, message, hint));
         }
-        // Without a leader nobody says who is one now; the first one made the cluster.
-        None => (certify(&options.folder, PrincipalId(0), 0)?, None),
+        // Without a leader, roles cannot be looked up. Use user 0, who created the cluster.
+        None => (certify(&options.folder, PrincipalId(0), NO_EARLIEST_TIME)?, None),
     };
-    let own = contexts.add(&config, &args.name, vec![address.clone()]);
-    identity.save(&own).map_err(|error| Failure::local(&error, ""))?;
-    contexts.save(&config)?;
+    let identity_path = contexts.add(&contexts_dir, &args.name, vec![address.clone()]);
+    identity.save(&identity_path).map_err(|error| Failure::local(&error, ""))?;
+    contexts.save(&contexts_dir)?;
     match user {
         Some(user) => say(&format!(
             "logged in as the administrator {user} at {address}; the context is {}",
@@ -56,48 +58,52 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
     Ok(0)
 }
 
-fn certify(folder: &Path, user: PrincipalId, from_wall_ms: u64) -> Result<Identity, Failure> {
+/// Issues a user certificate with the CA key in `data_dir`. It is valid from now, or from
+/// `from_wall_ms` if that is later.
+fn certify(data_dir: &Path, user: PrincipalId, from_wall_ms: u64) -> Result<Identity, Failure> {
     let hint = "run this command as root, on a machine whose coordinator has created or joined the \
          cluster";
-    yard_coordinator::user_identity(folder, user, from_wall_ms, &SystemEnv)
+    yard_coordinator::user_identity(data_dir, user, from_wall_ms, &SystemEnv)
         .map_err(|error| Failure::new(exit::DENIED, chain(&error), hint))
 }
 
-/// The first administrator who is enabled, or the one of this name; none: nobody answers.
+/// Finds the first enabled administrator, or the one called `name`, by trying a certificate for
+/// each user id. Returns the identity and the user's name; `None` if no leader responds.
 async fn find(
-    folder: &Path,
+    data_dir: &Path,
     address: &str,
     name: Option<&str>,
 ) -> Result<Option<(Identity, String)>, Failure> {
-    for user in (0..USERS_MAX).map(PrincipalId) {
-        let mut identity = certify(folder, user, 0)?;
-        let mut answer = who_is(address, &identity).await;
-        // A clock that was ahead when the ones before were revoked must not keep the next one out.
-        if matches!(answer, Err(ClientError::Denied(_)))
+    for user_id in (0..USERS_MAX).map(PrincipalId) {
+        let mut identity = certify(data_dir, user_id, NO_EARLIEST_TIME)?;
+        let mut result = who_is(address, &identity).await;
+        // If the user's certificates were revoked while a clock was ahead, new ones are rejected
+        // too. Issue one that is dated after that revocation.
+        if matches!(result, Err(ClientError::Denied(_)))
             && let Some(from_wall_ms) = valid_from(address, &identity).await
         {
-            identity = certify(folder, user, from_wall_ms)?;
-            answer = who_is(address, &identity).await;
+            identity = certify(data_dir, user_id, from_wall_ms)?;
+            result = who_is(address, &identity).await;
         }
-        let found = match answer {
-            Ok(answer) => answer.user.unwrap_or_default(),
+        let user = match result {
+            Ok(response) => response.user.unwrap_or_default(),
             Err(ClientError::Unreachable(_) | ClientError::TimedOut(_)) => return Ok(None),
-            // One that is disabled, or is nobody.
+            // This user is disabled, or does not exist.
             Err(ClientError::Denied(_) | ClientError::Refused(_)) => continue,
             Err(error) => return Err(error.into()),
         };
-        let is_admin = found
+        let is_admin = user
             .grants
             .iter()
             .any(|grant| grant.workspace.is_empty() && grant.role == i32::from(v1::Role::Admin));
-        if is_admin && name.is_none_or(|name| name == found.name) {
-            return Ok(Some((identity, found.name)));
+        if is_admin && name.is_none_or(|name| name == user.name) {
+            return Ok(Some((identity, user.name)));
         }
     }
-    let who = name.map_or("no enabled administrator".into(), |name| {
+    let description = name.map_or("no enabled administrator".into(), |name| {
         format!("no enabled administrator {name}")
     });
-    let message = format!("there is {who} among the first {USERS_MAX} users");
+    let message = format!("there is {description} among the first {USERS_MAX} users");
     Err(Failure::new(exit::REFUSED, message, "omit --user"))
 }
 
@@ -106,15 +112,16 @@ async fn who_is(address: &str, identity: &Identity) -> Result<v1::WhoAmIResponse
     Client::connect(&options)?.who_am_i(v1::WhoAmIRequest {}).await
 }
 
-/// From when on certificates of a user count, if that is why this one is refused.
+/// The earliest issue time that the cluster accepts for this user's certificates, if that is why it
+/// rejects `identity`.
 async fn valid_from(address: &str, identity: &Identity) -> Option<u64> {
     let tls = ClientTls::new(identity).ok()?;
     let channel = channel(address, &tls, Expect::Any(PrincipalKind::Member)).ok()?;
-    let refused = UserServiceClient::new(channel).who_am_i(v1::WhoAmIRequest {}).await.err()?;
-    Refused::read(&refused).metadata.get(VALID_FROM)?.parse().ok()
+    let status = UserServiceClient::new(channel).who_am_i(v1::WhoAmIRequest {}).await.err()?;
+    Refused::read(&status).metadata.get(VALID_FROM)?.parse().ok()
 }
 
-/// Where a server that listens there is reached from its own machine.
+/// The address at which a server that listens on `listen` is reached from the same machine.
 fn near(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

@@ -1,4 +1,4 @@
-//! The processes behind the command line: each is a library of its own, run here.
+//! The commands that set up and run the daemons. Each daemon is implemented in its own crate.
 
 pub(crate) mod address;
 pub(crate) mod agent;
@@ -13,21 +13,21 @@ use std::path::{Path, PathBuf};
 use yard_cli::failure::Failure;
 use yard_runtime::telemetry::{self, Format, Telemetry};
 
-/// Starts the log of this process.
-fn log(json: bool) -> Result<(), Failure> {
-    let format = if json { Format::Json } else { Format::Text };
+/// Starts logging for this process, as JSON or as text.
+fn log(use_json: bool) -> Result<(), Failure> {
+    let format = if use_json { Format::Json } else { Format::Text };
     let options = telemetry::Options { format, filter: None };
     let hint = format!("set {} to a filter such as info", telemetry::FILTER_VARIABLE);
     Telemetry::start(&options).map(drop).map_err(|error| Failure::local(&error, hint))
 }
 
-/// The file with the settings: the one that was named, else the usual one if it is there.
-fn settings(named: Option<&Path>, usual: &str) -> Option<PathBuf> {
-    let usual = Path::new(usual);
-    named.or_else(|| usual.exists().then_some(usual)).map(Path::to_path_buf)
+/// The configuration file to read: `explicit_path`, or else `default_path` if that file exists.
+fn settings(explicit_path: Option<&Path>, default_path: &str) -> Option<PathBuf> {
+    let default_path = Path::new(default_path);
+    explicit_path.or_else(|| default_path.exists().then_some(default_path)).map(Path::to_path_buf)
 }
 
-/// What starts a daemon: its service if it is installed, else its command.
+/// The command that starts a daemon: `systemctl start` if its unit is installed, or else `command`.
 fn next(unit: &str, command: &str) -> String {
     if Path::new("/etc/systemd/system").join(format!("{unit}.service")).exists() {
         format!("systemctl start {unit}")
@@ -36,7 +36,7 @@ fn next(unit: &str, command: &str) -> String {
     }
 }
 
-/// A path as the process sees it wherever it is started.
+/// Makes a path absolute, so that it does not depend on the working directory.
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     std::path::absolute(path).map_err(|error| Failure::local(&error, "give an absolute path"))
 }

@@ -8,10 +8,10 @@ use yard_coordinator::Build;
 use yard_portal::config::Config;
 use yard_sdk::error::chain;
 
-/// The configuration file, unless the command line names another.
+/// The default path of the configuration file.
 pub(crate) const SETTINGS: &str = "/etc/yard/portal.toml";
 
-/// Runs the service until it is stopped or refused.
+/// Runs the portal until it is stopped, or the cluster rejects its identity.
 pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> {
     log(args.log_json)?;
     let file = settings(args.config.as_deref(), SETTINGS).ok_or_else(|| {
@@ -28,6 +28,7 @@ pub(crate) async fn run(args: &PortalArgs, build: Build) -> Result<u8, Failure> 
     result.map(|()| 0).map_err(|error| Failure::new(error.exit_code(), error.to_string(), ""))
 }
 
+/// Reads the portal's configuration file.
 pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
     Config::read(file).map_err(|error| Failure::usage(chain(&error), ""))
 }

@@ -13,10 +13,10 @@ use yard_provider::error::ProviderError;
 use yard_runtime::shutdown::Signals;
 use yard_sdk::error::chain;
 
-/// The configuration file, unless the command line names another.
+/// The default path of the configuration file.
 pub(crate) const SETTINGS: &str = "/etc/yard/provider.toml";
 
-/// Runs the service until it is stopped or refused.
+/// Runs the provider until it is stopped, or the cluster rejects its identity.
 pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure> {
     log(args.log_json)?;
     let file = settings(args.config.as_deref(), SETTINGS).ok_or_else(|| {
@@ -37,7 +37,7 @@ pub(crate) async fn run(args: &ProviderArgs, build: Build) -> Result<u8, Failure
     }
 }
 
-/// Checks a configuration against the provider contract.
+/// Runs `yard provider test`: checks that the configured driver can create and delete a real VM.
 pub(crate) async fn test(args: &ProviderTestArgs) -> Result<u8, Failure> {
     let config = read(&args.config)?;
     if let Some(pool) = &args.pool {
@@ -52,23 +52,25 @@ pub(crate) async fn test(args: &ProviderTestArgs) -> Result<u8, Failure> {
         checks_boot: !args.no_boot_check,
         timeout: std::time::Duration::from_millis(args.timeout.ms()),
     };
-    let failed = |message: &str| Failure::new(1, message, "");
-    yard_runtime::files::private_folder(&config.directory).map_err(|it| failed(&chain(&it)))?;
+    let to_failure = |message: &str| Failure::new(exit::REFUSED, message, "");
+    yard_runtime::files::private_folder(&config.directory)
+        .map_err(|error| to_failure(&chain(&error)))?;
     let test = conformance::Test::new(&config, &context(&config.directory)?, options, say);
-    let test = test.map_err(|error| failed(&error.message))?;
-    test.prepare().await.map_err(|error| failed(&error.message))?;
-    let mut signals = Signals::install().map_err(|error| failed(&chain(&error)))?;
+    let test = test.map_err(|error| to_failure(&error.message))?;
+    test.prepare().await.map_err(|error| to_failure(&error.message))?;
+    let mut signals = Signals::install().map_err(|error| to_failure(&chain(&error)))?;
     let result = interruptible(&mut signals, test.run()).await;
     if let Err(error) = &result {
         say(&format!("error: {}\ncleaning up", error.message));
     }
     if let Err(error) = interruptible(&mut signals, test.finish(result.is_err())).await {
         let fix = format!("the VM {} may still exist; delete it by hand", test.name());
-        return Err(Failure::new(1, &*error.message, fix));
+        return Err(Failure::new(exit::REFUSED, &*error.message, fix));
     }
-    result.map(|()| 0).map_err(|_| failed("the test failed; no VM is left"))
+    result.map(|()| 0).map_err(|_| to_failure("the test failed; no VM is left"))
 }
 
+/// Runs `steps`, and aborts them with an error if a signal arrives.
 async fn interruptible(
     signals: &mut Signals,
     steps: impl Future<Output = Result<(), ProviderError>>,
@@ -79,11 +81,11 @@ async fn interruptible(
     }
 }
 
-/// Reads a configuration file.
+/// Reads and validates the provider's configuration file.
 pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
     let config =
         Config::read(file).map_err(|error| Failure::new(exit::USAGE, chain(&error), ""))?;
-    // The provider does not depend on the agent, so only this program can check the agent's keys.
+    // The provider crate does not depend on the agent, so `agent_toml` can be validated only here.
     if let Err(error) = Options::parse(&config.first_boot.agent_toml, "agent_toml") {
         let message = format!(
             "{}: no VM could join, because its agent would refuse first_boot.agent_toml\n{}",
@@ -95,28 +97,29 @@ pub(crate) fn read(file: &Path) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// What the drivers of the service with this data directory get from the program.
+/// The paths and callbacks that drivers need, for a provider with this data directory.
 pub(crate) fn context(directory: &Path) -> Result<Context, Failure> {
     Ok(Context { directory: directory.into(), program: agent::program()?, kill_jobs, remove_agent })
 }
 
-/// Kills the shims and ranks of the stopped agent with this configuration file.
-pub(crate) fn kill_jobs(config: &Path) -> Result<(), String> {
-    let options = agent_options(config)?;
+/// Kills the shims and ranks of the stopped agent whose configuration file is `config_path`.
+pub(crate) fn kill_jobs(config_path: &Path) -> Result<(), String> {
+    let options = agent_options(config_path)?;
     if !options.directory.exists() {
         return Ok(());
     }
-    let killed = yard_agent::kill_all(&options.directory, &options.all_cgroups(None));
-    killed.map(drop).map_err(|error| chain(&error))
+    let result = yard_agent::kill_all(&options.directory, &options.all_cgroups(None));
+    result.map(drop).map_err(|error| chain(&error))
 }
 
-/// Removes the cgroups and the data directory of that agent.
-pub(crate) fn remove_agent(config: &Path) -> Result<(), String> {
-    let options = agent_options(config)?;
+/// Removes the cgroups and the data directory of the agent whose configuration file is
+/// `config_path`.
+pub(crate) fn remove_agent(config_path: &Path) -> Result<(), String> {
+    let options = agent_options(config_path)?;
     options.all_cgroups(None).remove();
     yard_agent_base::tree::remove_data_directory(&options.directory).map_err(|error| chain(&error))
 }
 
-fn agent_options(config: &Path) -> Result<Options, String> {
-    Options::read(config, PathBuf::new()).map_err(|error| chain(&error))
+fn agent_options(config_path: &Path) -> Result<Options, String> {
+    Options::read(config_path, PathBuf::new()).map_err(|error| chain(&error))
 }

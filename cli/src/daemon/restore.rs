@@ -17,7 +17,7 @@ use yard_runtime::seal::SealingKey;
 use yard_sdk::error::chain;
 use yard_sdk::now_wall_ms;
 
-/// Jobs that are named one by one.
+/// The most running jobs that are listed by name.
 const JOBS_SHOWN: usize = 10;
 
 /// Creates the data directory of a coordinator from a backup.
@@ -28,55 +28,55 @@ pub(crate) async fn restore(args: &CoordinatorRestoreArgs, build: Build) -> Resu
     } else {
         backup::open(&args.file, build.feature_level_max).map_err(|error| refused(&error))?
     };
-    let heir = heir(&options)?;
-    let folder = options.folder;
-    let keys = options.keys;
+    let owner = heir(&options)?;
+    let data_dir = options.folder;
+    let keys_dir = options.keys;
     explain(&backup, args, &address);
     if !backup.head.has_secret_keys || args.no_keys {
-        explain_secrets(&backup, &keys);
+        explain_secrets(&backup, &keys_dir);
     }
     let cluster = backup.head.cluster.to_string();
     confirm_word("Restore this cluster from the backup?", &cluster, args.yes)?;
-    let secret_keys = secret_keys(&backup, args)?;
-    let unreadable = unreadable_secrets(&backup, &secret_keys, &keys);
-    above(&folder)?;
+    let sealing_keys = secret_keys(&backup, args)?;
+    let unreadable_names = unreadable_secrets(&backup, &sealing_keys, &keys_dir);
+    above(&data_dir)?;
     let options = RestoreOptions {
-        folder: folder.clone(),
+        folder: data_dir.clone(),
         address: address.clone(),
         build,
         copies_from: args.copies_from.clone(),
         allows_truncated: args.allow_truncated,
     };
-    let size = args.file.metadata().map_or(0, |it| it.len());
+    let size_bytes = args.file.metadata().map_or(0, |metadata| metadata.len());
     let mut progress = Progress::start();
-    let mut on_read = |bytes| progress.read("restoring", bytes, size);
-    let restored = yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
-    let restored = restored.await.map_err(|error| failure(&error))?;
+    let mut on_read = |bytes| progress.read("restoring", bytes, size_bytes);
+    let restoring = yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
+    let restored = restoring.await.map_err(|error| failure(&error))?;
     drop(progress);
-    if !secret_keys.is_empty() {
+    if !sealing_keys.is_empty() {
         let hint = "the cluster is restored; restore the secret encryption keys manually: \
              docs/secrets.md";
-        let put = yard_coordinator::put_keys(&keys, &secret_keys);
-        put.map_err(|error| Failure::local(&error, hint))?;
-        say(&format!("the secret encryption keys are in {}", keys.display()));
+        let result = yard_coordinator::put_keys(&keys_dir, &sealing_keys);
+        result.map_err(|error| Failure::local(&error, hint))?;
+        say(&format!("the secret encryption keys are in {}", keys_dir.display()));
     }
-    hand_over(&folder, heir)?;
-    hand_over_keys(&keys, heir)?;
-    if !unreadable.is_empty() {
+    hand_over(&data_dir, owner)?;
+    hand_over_keys(&keys_dir, owner)?;
+    if !unreadable_names.is_empty() {
         say(&format!(
             "warning: jobs cannot use these secrets until you copy their keys to {} or set them \
              again: {}",
-            keys.display(),
-            unreadable.join(", ")
+            keys_dir.display(),
+            unreadable_names.join(", ")
         ));
     }
-    conclude(&restored, &folder, &address)
+    conclude(&restored, &data_dir, &address)
 }
 
-/// Reports the outcome. A cluster that lacks data is usable, but no success.
-fn conclude(restored: &Restored, folder: &Path, address: &str) -> Result<u8, Failure> {
+/// Reports the outcome. If data is missing, the cluster is usable, but the command fails.
+fn conclude(restored: &Restored, data_dir: &Path, address: &str) -> Result<u8, Failure> {
     let Restored { member, incarnation, report, newer_jobs, .. } = restored;
-    let directory = folder.display();
+    let directory = data_dir.display();
     view::omitted(report).iter().for_each(|line| say(line));
     if !newer_jobs.is_empty() {
         say(&format!(
@@ -85,48 +85,52 @@ fn conclude(restored: &Restored, folder: &Path, address: &str) -> Result<u8, Fai
             job_list(newer_jobs)
         ));
     }
-    let place =
+    let description =
         format!("{directory}: incarnation {incarnation}, coordinator {member}, at {address}");
-    let next = super::next("yard-coordinator", "yard coordinator run");
+    let start_command = super::next("yard-coordinator", "yard coordinator run");
     if report.missing.is_empty() {
         if let Some(offset) = report.damage {
             say(&format!("warning: the backup is damaged at byte {offset}, but nothing is lost"));
         }
-        say(&format!("restored in {place}"));
+        say(&format!("restored in {description}"));
         say(&format!("with {}", view::stored(report)));
-        say(&format!("next: {next}; then `yard cluster token` for each additional coordinator"));
+        say(&format!(
+            "next: {start_command}; then `yard cluster token` for each additional coordinator"
+        ));
         return Ok(0);
     }
-    say(&format!("partly restored in {place}"));
+    say(&format!("partly restored in {description}"));
     say(&format!("with {}", view::stored(report)));
     let hint = format!(
-        "to use the cluster as it is: {next}, then cancel and resubmit the jobs without code. Or \
-         delete {directory}, and restore another backup or add --copies-from"
+        "to use the cluster as it is: {start_command}, then cancel and resubmit the jobs without \
+         code. Or delete {directory}, and restore another backup or add --copies-from"
     );
     let failure = view::incomplete("the restored cluster is incomplete", report, &hint);
     Err(Failure { exit: exit::INCOMPLETE, ..failure })
 }
 
-/// Says whether the key directory makes up for the keys that the source does not provide.
-fn explain_secrets(backup: &Contents, keys: &Path) {
+/// For a restore without sealing keys, reports whether those in `keys_dir` can decrypt the secrets.
+fn explain_secrets(backup: &Contents, keys_dir: &Path) {
     if backup.secrets() == 0 {
         return;
     }
     let secrets = text::count(backup.secrets(), "secret");
-    let place = keys.display();
-    let source = format!("restoring {secrets} without the encryption keys");
-    say(&match unreadable_secrets(backup, &[], keys).len() {
+    let directory = keys_dir.display();
+    let situation = format!("restoring {secrets} without the encryption keys");
+    say(&match unreadable_secrets(backup, &[], keys_dir).len() {
         0 => format!(
-            "note: {source}; {place} has them. To include them in a backup, save it with --keys"
+            "note: {situation}; {directory} has them. To include them in a backup, save it \
+             with --keys"
         ),
         count => format!(
-            "warning: {source}, and {place} cannot decrypt {count} of them. Copy the key files \
-             there, or restore a backup that was saved with --keys"
+            "warning: {situation}, and {directory} cannot decrypt {count} of them. Copy the \
+             key files there, or restore a backup that was saved with --keys"
         ),
     });
 }
 
-/// The keys of secrets in a backup, if there are any and they are wanted.
+/// Decrypts the sealing keys in a backup with its passphrase. Returns none if it has none, or with
+/// `--no-keys`.
 fn secret_keys(
     backup: &Contents,
     args: &CoordinatorRestoreArgs,
@@ -135,43 +139,49 @@ fn secret_keys(
         return Ok(Vec::new());
     }
     let hint = "--no-keys restores everything except the secret encryption keys";
-    let what = "the passphrase of the backup";
-    let passphrase = passphrase(args.passphrase_file.as_deref(), what)
+    let description = "the passphrase of the backup";
+    let passphrase = passphrase(args.passphrase_file.as_deref(), description)
         .map_err(|failure| Failure { hint: format!("{}; {hint}", failure.hint), ..failure })?;
     let keys = backup.secret_keys(&passphrase);
     keys.map_err(|error| Failure::new(exit::REFUSED, chain(&error), hint))
 }
 
-/// What a coordinator has in its folder, which stays as it is.
-async fn left_by_a_member(folder: &Path, build: Build) -> Result<Contents, Failure> {
-    let found = yard_coordinator::contents_of(folder, Arc::new(SystemEnv), build).await;
-    found.map_err(|error| {
+/// Reads the data directory of a stopped coordinator as a backup, without changing it.
+async fn left_by_a_member(data_dir: &Path, build: Build) -> Result<Contents, Failure> {
+    let result = yard_coordinator::contents_of(data_dir, Arc::new(SystemEnv), build).await;
+    result.map_err(|error| {
         let hint = "give a backup file, or the data directory of a stopped coordinator";
         Failure::new(exit::REFUSED, chain(&error), hint)
     })
 }
 
+/// Prints the backup's header, and the consequences of restoring it.
 fn explain(backup: &Contents, args: &CoordinatorRestoreArgs, address: &str) {
     let head = &backup.head;
-    let facts = view::head(head, backup.secrets());
-    say(facts.trim_end());
+    let header = view::head(head, backup.secrets());
+    say(header.trim_end());
     let age_ms = now_wall_ms().saturating_sub(head.wall_ms);
-    let running: Vec<String> =
+    let listed_jobs: Vec<String> =
         backup.running().take(JOBS_SHOWN).map(|(id, name)| format!("{id} ({name})")).collect();
-    let count = backup.running().count();
-    if count > 0 {
-        let more = if count > running.len() { ", and others" } else { "" };
-        let jobs = if count == 1 { "job" } else { "jobs" };
-        say(&format!("{count} {jobs} had running tasks: {}{more}", running.join(", ")));
+    let running_count = backup.running().count();
+    if running_count > 0 {
+        let others_suffix = if running_count > listed_jobs.len() { ", and others" } else { "" };
+        let noun = if running_count == 1 { "job" } else { "jobs" };
+        say(&format!(
+            "{running_count} {noun} had running tasks: {}{others_suffix}",
+            listed_jobs.join(", ")
+        ));
     }
     say(&format!("all changes since the backup, {} ago, will be lost", text::duration(age_ms)));
     say("running jobs will be stopped, and unfinished tasks will run again");
     say("the previous coordinators must not run again: stop and reset them");
+    // Each item is stored on two coordinators, so all directories but one are needed to have every
+    // item.
     if args.file.is_dir() && head.members.len() > args.copies_from.len() + 2 {
         say("warning: each coordinator has only some of the code, output copies and logs. If \
              other data directories have survived, add --copies-from DIR for each");
     }
-    if !head.members.iter().any(|(_, at)| at == address) {
+    if !head.members.iter().any(|(_, previous_address)| previous_address == address) {
         say(&format!(
             "note: no previous coordinator was at {address}; agents connect only to the \
              previous addresses"
