@@ -1,4 +1,4 @@
-//! The end of a development cluster.
+//! Stops and removes a development cluster.
 
 use super::layout::Layout;
 use super::{CONTEXT, process, providers};
@@ -11,63 +11,66 @@ use yard_cli::output::say;
 use yard_runtime::files::FolderLock;
 use yard_sdk::context::{Contexts, Environment};
 
-/// How long a process may take to end.
+/// How long a process may take to exit after each signal.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Stops every process: providers and their machines, agents and their jobs, the coordinators.
+/// Stops every process: first providers and their machines, then agents and their jobs, and last
+/// the coordinators.
 pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
-    let machines = providers::stop(layout, PATIENCE).await?;
-    if machines > 0 {
-        let noun = if machines == 1 { "machine" } else { "machines" };
-        say(&format!("stopped {machines} {noun} of managed pools"));
+    let machine_count = providers::stop(layout, PATIENCE).await?;
+    if machine_count > 0 {
+        let noun = if machine_count == 1 { "machine" } else { "machines" };
+        say(&format!("stopped {machine_count} {noun} of managed pools"));
     }
-    let mut ended = 0;
+    let mut killed_count = 0;
     let nodes = layout.nodes();
-    // Each of them asks the coordinator first whether it may leave.
+    // Stop the agents while the coordinators still run, because an agent contacts them on shutdown.
     let agents = nodes.iter().filter_map(|node| process::find(&layout.pid(node)));
-    try_join_all(agents.map(|running| async move { running.stop(PATIENCE).await })).await?;
+    try_join_all(agents.map(|daemon| async move { daemon.stop(PATIENCE).await })).await?;
     for node in &nodes {
         let directory = layout.folder(node);
-        let groups = groups(layout, node);
-        let clear = move || yard_agent::kill_all(&directory, &groups);
-        let cleared = tokio::task::spawn_blocking(clear).await;
-        let cleared = cleared.map_err(|error| Failure::local(&error, ""))?;
-        ended += cleared.map_err(|error| Failure::local(&error, ""))?;
+        let node_cgroups = groups(layout, node);
+        let kill_jobs = move || yard_agent::kill_all(&directory, &node_cgroups);
+        let join_result = tokio::task::spawn_blocking(kill_jobs).await;
+        let kill_result = join_result.map_err(|error| Failure::local(&error, ""))?;
+        killed_count += kill_result.map_err(|error| Failure::local(&error, ""))?;
     }
-    // All at once: nobody is left to hand over to.
-    let parts = layout.coordinators();
-    let coordinators = parts.iter().filter_map(|part| process::find(&layout.pid(part)));
-    try_join_all(coordinators.map(|running| async move { running.stop(PATIENCE).await })).await?;
-    if ended > 0 {
-        let attempts = yard_present::text::count(ended as u64, "running attempt");
+    // Stop the coordinators concurrently, since none remains to take over the leadership.
+    let components = layout.coordinators();
+    let coordinators =
+        components.iter().filter_map(|component| process::find(&layout.pid(component)));
+    try_join_all(coordinators.map(|daemon| async move { daemon.stop(PATIENCE).await })).await?;
+    if killed_count > 0 {
+        let attempts = yard_present::text::count(killed_count as u64, "running attempt");
         say(&format!("stopped {attempts}; interrupted jobs remain queued"));
     }
     say("the development cluster is stopped");
     Ok(())
 }
 
-/// The control groups of a node.
+/// The cgroups of a node; none if its configuration cannot be read.
 fn groups(layout: &Layout, node: &str) -> CgroupSupport {
     let options = yard_agent::service::Options::read(&layout.settings(node), PathBuf::new());
     options.map_or_else(|_| CgroupSupport::none(), |options| options.all_cgroups(Some(node)))
 }
 
-/// Removes its folder, and its context.
+/// Removes the cgroups, the directory and the context of a stopped cluster.
 pub(super) fn remove(layout: &Layout, lock: FolderLock) -> Result<(), Failure> {
     let hint = "remove the directory as the user who owns it";
     for node in layout.nodes() {
         groups(layout, &node).remove();
     }
     drop(lock);
-    let removed = yard_agent_base::tree::remove_data_directory(layout.root());
-    removed.map_err(|error| Failure::local(&error, hint))?;
-    let folder = Environment::of_process().folder()?;
-    let mut contexts = Contexts::load(&folder)?;
+    let result = yard_agent_base::tree::remove_data_directory(layout.root());
+    result.map_err(|error| Failure::local(&error, hint))?;
+    let contexts_dir = Environment::of_process().folder()?;
+    let mut contexts = Contexts::load(&contexts_dir)?;
     if let Some(context) = contexts.remove(CONTEXT) {
-        contexts.save(&folder)?;
-        if let Some(own) = context.identity.parent().filter(|own| own.starts_with(&folder)) {
-            // What is left of it opens nothing: its cluster is gone.
-            let _ = std::fs::remove_dir_all(own);
+        contexts.save(&contexts_dir)?;
+        let identity_dir = context.identity.parent().filter(|path| path.starts_with(&contexts_dir));
+        if let Some(identity_dir) = identity_dir {
+            // Ignore errors: leftover credentials are harmless once their cluster is removed.
+            let _ = std::fs::remove_dir_all(identity_dir);
         }
     }
     say("the development cluster is removed");

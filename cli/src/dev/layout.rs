@@ -1,13 +1,14 @@
-//! Where the parts of a development cluster lie.
+//! The files of a development cluster. A *component* is one of its daemons: a coordinator, the
+//! agent of a node, or a provider.
 //!
-//! | path below `~/.local/share/yard/dev` | what |
+//! | path below `~/.local/share/yard/dev` | contents |
 //! |---|---|
-//! | `coordinator/`, `coordinator.toml` | the folder of the first coordinator, and its settings |
-//! | `coordinator-2/`, `coordinator-2.toml`, ... | those of further ones |
-//! | `n1/`, `n1.toml`, ... | the directory of each node's agent, and its settings |
-//! | `provider-local/`, `provider-local.toml`, ... | the same of each provider in use |
-//! | `gang/` | where shims of nodes on one machine meet |
-//! | `NAME.log`, `NAME.pid` | the log and the process of each |
+//! | `coordinator/`, `coordinator.toml` | the first coordinator's data and configuration |
+//! | `coordinator-2/`, `coordinator-2.toml`, ... | the same for each additional coordinator |
+//! | `n1/`, `n1.toml`, ... | the same for the agent of each node |
+//! | `provider-local/`, `provider-local.toml`, ... | the same for each provider in use |
+//! | `gang/` | the rendezvous directory for the shims of a gang, shared by all nodes |
+//! | `NAME.log`, `NAME.pid` | the log and the PID file of each component |
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
@@ -16,10 +17,10 @@ use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_runtime::files;
 use yard_sdk::context::Environment;
 
-/// The name of the first coordinator among the parts.
+/// The component name of the first coordinator.
 pub(super) const COORDINATOR: &str = "coordinator";
 
-/// The name of a coordinator among the parts.
+/// The component name of a coordinator. Numbers start at 1.
 pub(super) fn coordinator(number: u16) -> String {
     match number {
         1 => COORDINATOR.into(),
@@ -27,108 +28,107 @@ pub(super) fn coordinator(number: u16) -> String {
     }
 }
 
-/// The folder of a development cluster.
+/// The paths of a development cluster, below its root directory.
 #[derive(Clone, Debug)]
 pub(super) struct Layout(PathBuf);
 
 impl Layout {
-    /// That of this user.
+    /// The layout of the current user's cluster.
     pub(super) fn of_user(environment: &Environment) -> Result<Layout, Failure> {
-        let base = environment.data_home.clone();
-        let home = || environment.home.as_ref().map(|home| home.join(".local/share"));
+        let default_data_home = || environment.home.as_ref().map(|home| home.join(".local/share"));
+        let data_home = environment.data_home.clone().or_else(default_data_home);
         let hint = "set HOME, or XDG_DATA_HOME";
-        let base = base.or_else(home);
-        let base =
-            base.ok_or_else(|| Failure::usage("cannot determine the home directory", hint))?;
-        Ok(Layout(base.join("yard/dev")))
+        let data_home =
+            data_home.ok_or_else(|| Failure::usage("cannot determine the home directory", hint))?;
+        Ok(Layout(data_home.join("yard/dev")))
     }
 
     pub(super) fn root(&self) -> &Path {
         &self.0
     }
 
-    /// A number that other clusters on this machine hardly have too.
+    /// A hash of the root directory, which distinguishes this cluster from others on this machine.
     pub(super) fn hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.0.hash(&mut hasher);
         hasher.finish()
     }
 
-    /// The folder of a part.
-    pub(super) fn folder(&self, part: &str) -> PathBuf {
-        self.0.join(part)
+    /// The data directory of a component.
+    pub(super) fn folder(&self, component: &str) -> PathBuf {
+        self.0.join(component)
     }
 
-    pub(super) fn settings(&self, part: &str) -> PathBuf {
-        self.0.join(format!("{part}.toml"))
+    pub(super) fn settings(&self, component: &str) -> PathBuf {
+        self.0.join(format!("{component}.toml"))
     }
 
-    pub(super) fn log(&self, part: &str) -> PathBuf {
-        self.0.join(format!("{part}.log"))
+    pub(super) fn log(&self, component: &str) -> PathBuf {
+        self.0.join(format!("{component}.log"))
     }
 
-    pub(super) fn pid(&self, part: &str) -> PathBuf {
-        self.0.join(format!("{part}.pid"))
+    pub(super) fn pid(&self, component: &str) -> PathBuf {
+        self.0.join(format!("{component}.pid"))
     }
 
     pub(super) fn gang(&self) -> PathBuf {
         self.0.join("gang")
     }
 
-    /// Whether there is a cluster.
+    /// Whether the cluster has been created.
     pub(super) fn exists(&self) -> bool {
         self.folder(COORDINATOR).exists()
     }
 
-    /// The coordinators that there are, in the order of their numbers.
+    /// The component names of the existing coordinators, in numeric order.
     pub(super) fn coordinators(&self) -> Vec<String> {
-        let there = |name: &String| self.folder(name).exists();
-        (1..=u16::MAX).map(coordinator).take_while(there).collect()
+        let exists = |name: &String| self.folder(name).exists();
+        (1..=u16::MAX).map(coordinator).take_while(exists).collect()
     }
 
-    /// The nodes that there are, in the order of their numbers.
+    /// The names of the existing nodes, in numeric order.
     pub(super) fn nodes(&self) -> Vec<String> {
-        let name = |number: u16| format!("n{number}");
-        (1..=u16::MAX).map(name).take_while(|node| self.settings(node).exists()).collect()
+        let node_name = |number: u16| format!("n{number}");
+        (1..=u16::MAX).map(node_name).take_while(|node| self.settings(node).exists()).collect()
     }
 
-    /// The providers that have been started.
+    /// The component names of the providers that have been started at least once.
     pub(super) fn providers(&self) -> Vec<String> {
-        let parts = super::providers::NAMES.into_iter().map(super::providers::part);
-        parts.filter(|part| self.pid(part).exists()).collect()
+        let components = super::providers::NAMES.into_iter().map(super::providers::part);
+        components.filter(|component| self.pid(component).exists()).collect()
     }
 
-    /// Where a coordinator listens: it is in the log of the cluster, and stays.
-    pub(super) fn address(&self, part: &str) -> Result<String, Failure> {
-        Ok(self.options(part)?.listen.to_string())
+    /// The listen address of a coordinator. It must not change, since the Raft log records it.
+    pub(super) fn address(&self, component: &str) -> Result<String, Failure> {
+        Ok(self.options(component)?.listen.to_string())
     }
 
     /// The configuration of a coordinator.
-    pub(super) fn options(&self, part: &str) -> Result<yard_coordinator::Options, Failure> {
+    pub(super) fn options(&self, component: &str) -> Result<yard_coordinator::Options, Failure> {
         let hint = "yard dev reset removes the cluster";
-        let options = yard_coordinator::Options::read(&self.settings(part));
+        let options = yard_coordinator::Options::read(&self.settings(component));
         options.map_err(|error| Failure::local(&error, hint))
     }
 
-    /// Where all coordinators listen.
+    /// The listen addresses of all coordinators.
     pub(super) fn addresses(&self) -> Result<Vec<String>, Failure> {
-        self.coordinators().iter().map(|part| self.address(part)).collect()
+        self.coordinators().iter().map(|component| self.address(component)).collect()
     }
 
-    /// The last lines of a part's log.
-    pub(super) fn last_lines(&self, part: &str, count: usize) -> String {
-        let bytes = std::fs::read(self.log(part)).unwrap_or_default();
+    /// The last `count` lines of a component's log, indented.
+    pub(super) fn last_lines(&self, component: &str, count: usize) -> String {
+        let bytes = std::fs::read(self.log(component)).unwrap_or_default();
         let start = bytes.len().saturating_sub(CONFIG_FILE_BYTES_MAX);
         let text = String::from_utf8_lossy(&bytes[start..]).into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        let last = &lines[lines.len().saturating_sub(count)..];
-        last.iter().map(|line| format!("    {line}\n")).collect()
+        let tail = &lines[lines.len().saturating_sub(count)..];
+        tail.iter().map(|line| format!("    {line}\n")).collect()
     }
 }
 
-/// Writes a file of settings.
-pub(super) fn write_settings(path: &Path, settings: &impl serde::Serialize) -> Result<(), Failure> {
-    let text = toml::to_string(settings).map_err(|error| Failure::local(&error, ""))?;
+/// Writes a configuration file as TOML.
+pub(super) fn write_settings(path: &Path, config: &impl serde::Serialize) -> Result<(), Failure> {
+    let text = toml::to_string(config).map_err(|error| Failure::local(&error, ""))?;
     files::write_durably(path, text.as_bytes(), files::PRIVATE)
         .map_err(|error| Failure::local(&error, ""))
 }

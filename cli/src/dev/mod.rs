@@ -1,5 +1,5 @@
-//! `yard dev`: a cluster of one's own on this machine. Each coordinator and each node is a process
-//! of its own, as in any other cluster; nothing is simulated or left out.
+//! `yard dev`: a personal cluster on this machine. Each coordinator and each agent is a separate
+//! process, as in any other cluster; nothing is simulated or omitted.
 
 mod down;
 mod layout;
@@ -25,12 +25,12 @@ use yard_runtime::files::{self, FolderLock};
 use yard_runtime::shutdown::{Signal, Signals};
 use yard_sdk::context::Environment;
 
-/// The name of the context.
+/// The name of the client context for the development cluster.
 const CONTEXT: &str = "dev";
-/// How often a command that stays looks at its processes.
+/// How often `yard dev` checks the daemons while it runs in the foreground.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Does what the command line says.
+/// Runs `yard dev`, or one of its subcommands.
 pub(crate) async fn dev(args: &DevArgs, global: &Global, build: Build) -> Result<u8, Failure> {
     let layout = Layout::of_user(&Environment::of_process())?;
     match &args.command {
@@ -56,64 +56,65 @@ pub(crate) async fn dev(args: &DevArgs, global: &Global, build: Build) -> Result
     }
 }
 
-/// One command at a time starts or stops processes.
+/// Locks the cluster's directory, so that only one command at a time starts or stops daemons.
 fn lock(layout: &Layout) -> Result<FolderLock, Failure> {
     files::private_folder(layout.root()).map_err(|error| Failure::local(&error, ""))?;
     let hint = "wait until the other `yard dev` has started or stopped the cluster";
     FolderLock::take(layout.root()).map_err(|error| Failure::local(&error, hint))
 }
 
+/// Starts the cluster. Without `--detach`, then monitors it until Ctrl-C, and stops it.
 async fn run(layout: &Layout, args: &DevArgs, build: Build) -> Result<u8, Failure> {
-    let lock = lock(layout)?;
-    let started = up::start(layout, args, build).await;
-    drop(lock);
-    started?;
+    let startup_lock = lock(layout)?;
+    let start_result = up::start(layout, args, build).await;
+    drop(startup_lock);
+    start_result?;
     if args.detach {
         say("try: yard run -- hostname; open the web portal: yard ui; stop it with: yard dev stop");
         return Ok(0);
     }
     say("try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster");
     let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
-    let mut told = Vec::new();
+    let mut reported_exits = Vec::new();
     loop {
         tokio::select! {
             signal = signals.next() => if signal == Signal::Stop { break },
-            () = sleep(LOOK) => tell_ended(layout, &mut told),
+            () = sleep(LOOK) => tell_ended(layout, &mut reported_exits),
         }
-        if !layout.exists() || parts(layout).iter().all(|(_, running)| running.is_none()) {
+        if !layout.exists() || parts(layout).iter().all(|(_, daemon)| daemon.is_none()) {
             say("the cluster was stopped");
             return Ok(0);
         }
     }
-    let _lock = self::lock(layout)?;
+    let _lock = lock(layout)?;
     down::stop(layout).await?;
     Ok(0)
 }
 
-/// Tells once of each process that has ended.
-fn tell_ended(layout: &Layout, told: &mut Vec<String>) {
-    for (part, running) in parts(layout) {
-        match running {
-            Some(_) => told.retain(|known| *known != part),
-            None if told.contains(&part) => {}
+/// Reports each daemon that has exited. `reported_exits` lists those already reported.
+fn tell_ended(layout: &Layout, reported_exits: &mut Vec<String>) {
+    for (component, daemon) in parts(layout) {
+        match daemon {
+            Some(_) => reported_exits.retain(|reported| *reported != component),
+            None if reported_exits.contains(&component) => {}
             None => {
-                let log = layout.log(&part);
-                let fix = format!("see {}; `yard dev` starts it again", log.display());
-                say(&format!("the {part} process exited: {fix}"));
-                told.push(part);
+                let log_path = layout.log(&component);
+                let fix = format!("see {}; `yard dev` starts it again", log_path.display());
+                say(&format!("the {component} process exited: {fix}"));
+                reported_exits.push(component);
             }
         }
     }
 }
 
-/// Every part, with its process if it runs.
+/// The name of every component, with its process if it is running.
 fn parts(layout: &Layout) -> Vec<(String, Option<process::Running>)> {
     let names = layout.coordinators().into_iter().chain(layout.nodes()).chain(layout.providers());
-    let found = names.map(|name| {
-        let running = process::find(&layout.pid(&name));
-        (name, running)
+    let components = names.map(|name| {
+        let daemon = process::find(&layout.pid(&name));
+        (name, daemon)
     });
-    found.collect()
+    components.collect()
 }
 
 /// The JSON of a process of the development cluster.
@@ -131,18 +132,19 @@ struct DevProcess {
     address: String,
 }
 
-/// Shows the processes; the exit code is 1 if one does not run.
+/// Prints the state of each daemon. The exit code is 1 if any of them is stopped.
 fn status(layout: &Layout, global: &Global) -> Result<u8, Failure> {
     if !layout.exists() {
         let hint = "start one: yard dev";
         return Err(Failure::new(exit::NOT_FOUND, "there is no development cluster", hint));
     }
-    let parts = parts(layout);
-    let rows = parts.iter().map(|(name, running)| {
-        let state = if running.is_some() { "running" } else { "stopped" };
-        let pid = running.as_ref().map(|running| running.pid);
+    let components = parts(layout);
+    let rows = components.iter().map(|(name, daemon)| {
+        let state = if daemon.is_some() { "running" } else { "stopped" };
+        let pid = daemon.as_ref().map(|daemon| daemon.pid);
         let log = layout.log(name).display().to_string();
-        // A node has none, and settings that cannot be read do not hide the process.
+        // Only coordinators have an address. List the process even if its configuration is
+        // unreadable.
         let address = if name.starts_with(COORDINATOR) {
             layout.address(name).unwrap_or_default()
         } else {
@@ -168,5 +170,6 @@ fn status(layout: &Layout, global: &Global) -> Result<u8, Failure> {
     ];
     let listing = Listing { kind: "DevProcess", columns, rows: rows.collect() };
     put(&listing.render(global.output.unwrap_or_default()))?;
-    Ok(u8::from(parts.iter().any(|(_, running)| running.is_none())))
+    let is_any_stopped = components.iter().any(|(_, daemon)| daemon.is_none());
+    Ok(u8::from(is_any_stopped))
 }

@@ -1,5 +1,5 @@
-//! The processes of a development cluster. They go on when the command that started them ends, and
-//! are found again by their id and the time of their start.
+//! The daemon processes of a development cluster. They outlive the command that started them. A PID
+//! file identifies each by its PID, its start time and the machine's boot id.
 
 use super::layout::Layout;
 use crate::daemon::agent::program;
@@ -16,85 +16,99 @@ use yard_agent_base::process::{ProcessStat, boot_id, stat};
 use yard_cli::failure::Failure;
 use yard_runtime::files;
 
-/// A file with the id of a process.
+/// The size limit of a PID file.
 const PID_BYTES_MAX: usize = 256;
-/// A log that is longer when its process starts is begun anew.
+/// A larger log is truncated when its daemon starts.
 const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Between two looks at a process that is to end.
+/// The time between two checks of whether a process has exited.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// A process that runs.
+/// A daemon process that was running when it was started or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Running {
     pub(super) pid: i32,
+    /// The start time in clock ticks since boot, which detects the reuse of a PID.
     started: u64,
 }
 
-/// Starts a part, apart from this process and its terminal.
-pub(super) fn start(layout: &Layout, part: &str, words: &[&str]) -> Result<Running, Failure> {
-    let failed = |error: io::Error| Failure::local(&error, "");
-    let log = layout.log(part);
-    let long = std::fs::metadata(&log).is_ok_and(|found| found.len() > LOG_BYTES_MAX);
+/// Starts `yard` with `arguments` as a component's daemon, in the background, and writes its PID
+/// file.
+pub(super) fn start(
+    layout: &Layout,
+    component: &str,
+    arguments: &[&str],
+) -> Result<Running, Failure> {
+    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let log_path = layout.log(component);
+    let is_log_too_large =
+        std::fs::metadata(&log_path).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX);
     let mut options = OpenOptions::new();
-    options.create(true).append(!long).write(true).truncate(long).mode(files::PRIVATE);
-    let log = options.open(log).map_err(failed)?;
+    options
+        .create(true)
+        .append(!is_log_too_large)
+        .write(true)
+        .truncate(is_log_too_large)
+        .mode(files::PRIVATE);
+    let log_file = options.open(log_path).map_err(to_failure)?;
     let mut command = Command::new(program()?);
-    command.args(words).arg("--config").arg(layout.settings(part));
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::from(log));
-    // Away from the terminal: Ctrl-C is for the command alone.
+    command.args(arguments).arg("--config").arg(layout.settings(component));
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::from(log_file));
+    // Use a new process group, so that Ctrl-C reaches only `yard dev` itself.
     command.process_group(0).current_dir("/");
-    let child = command.spawn().map_err(failed)?;
+    let child = command.spawn().map_err(to_failure)?;
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-    let gone = || Failure::local(&io::Error::other(format!("{part} exited immediately")), "");
-    let pid = pid.ok_or_else(gone)?;
-    let started = stat(pid).ok_or_else(gone)?.started;
-    let boot = boot_id().map_err(failed)?;
-    let text = format!("{pid} {started} {boot}\n");
-    files::write_durably(&layout.pid(part), text.as_bytes(), files::PRIVATE)
+    let exited_failure =
+        || Failure::local(&io::Error::other(format!("{component} exited immediately")), "");
+    let pid = pid.ok_or_else(exited_failure)?;
+    let start_ticks = stat(pid).ok_or_else(exited_failure)?.started;
+    let current_boot_id = boot_id().map_err(to_failure)?;
+    let text = format!("{pid} {start_ticks} {current_boot_id}\n");
+    files::write_durably(&layout.pid(component), text.as_bytes(), files::PRIVATE)
         .map_err(|error| Failure::local(&error, ""))?;
-    Ok(Running { pid, started })
+    Ok(Running { pid, started: start_ticks })
 }
 
-/// The process of a part, if it runs.
-pub(super) fn find(path: &Path) -> Option<Running> {
-    let text = files::read_text(path, PID_BYTES_MAX).ok()?;
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let [pid, started, boot] = words.as_slice() else { return None };
-    // A number from before the machine started again means nothing.
-    if boot_id().ok()?.to_string() != *boot {
+/// The process that a PID file names, if it is still running.
+pub(super) fn find(pid_file: &Path) -> Option<Running> {
+    let text = files::read_text(pid_file, PID_BYTES_MAX).ok()?;
+    let fields: Vec<&str> = text.split_whitespace().collect();
+    let [pid, start_ticks, recorded_boot_id] = fields.as_slice() else { return None };
+    // A PID from before a reboot may belong to any process now.
+    if boot_id().ok()?.to_string() != *recorded_boot_id {
         return None;
     }
-    let running = Running { pid: pid.parse().ok()?, started: started.parse().ok()? };
-    running.lives().then_some(running)
+    let daemon = Running { pid: pid.parse().ok()?, started: start_ticks.parse().ok()? };
+    daemon.lives().then_some(daemon)
 }
 
 impl Running {
-    /// Whether it still runs.
+    /// Whether the process is still running.
     pub(super) fn lives(&self) -> bool {
-        // A process that was killed looks dead when its first thread is, while others still hold
-        // its sockets and locks.
-        let is_same = |stat: &ProcessStat| stat.started == self.started;
-        stat(self.pid).filter(is_same).is_some_and(|stat| !stat.zombie || stat.threads > 1)
+        // A killed process is shown as a zombie once its main thread has exited, while other
+        // threads may still hold its sockets and locks.
+        let is_same_process = |stat: &ProcessStat| stat.started == self.started;
+        stat(self.pid).filter(is_same_process).is_some_and(|stat| !stat.zombie || stat.threads > 1)
     }
 
-    /// Whether it has received `SIGKILL`, which stays pending until the process is reaped.
+    /// Whether the process has received `SIGKILL`, which stays pending until it is reaped.
     pub(super) fn is_killed(&self) -> bool {
         let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", self.pid)) else {
             return false;
         };
-        let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
-        let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-        mask.is_some_and(|mask| mask & (1 << (Signal::KILL.as_raw() - 1)) != 0)
+        let pending_hex = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+        let pending_mask = pending_hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+        let sigkill_bit: u64 = 1 << (Signal::KILL.as_raw() - 1);
+        pending_mask.is_some_and(|mask| mask & sigkill_bit != 0)
     }
 
-    /// Asks it to end, and waits until it has; in the end it is killed.
-    pub(super) async fn stop(&self, patience: Duration) -> Result<(), Failure> {
+    /// Sends `SIGTERM`, and waits for the process to exit. Sends `SIGKILL` after `timeout`.
+    pub(super) async fn stop(&self, timeout: Duration) -> Result<(), Failure> {
         self.signal(Signal::TERM)?;
-        if self.ends_within(patience).await {
+        if self.ends_within(timeout).await {
             return Ok(());
         }
         self.signal(Signal::KILL)?;
-        if self.ends_within(patience).await {
+        if self.ends_within(timeout).await {
             return Ok(());
         }
         let error = io::Error::other(format!("process {} did not exit after SIGKILL", self.pid));
@@ -103,22 +117,22 @@ impl Running {
 
     fn signal(&self, signal: Signal) -> Result<(), Failure> {
         let Some(pid) = Pid::from_raw(self.pid) else { return Ok(()) };
-        // The descriptor is of this process or a later one of the same id; the look after it says
-        // which.
-        let Ok(descriptor) = pidfd_open(pid, PidfdFlags::empty()) else { return Ok(()) };
+        // The PID may have been reused. Checking the start time after `pidfd_open` proves that the
+        // descriptor refers to the right process.
+        let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else { return Ok(()) };
         if !self.lives() {
             return Ok(());
         }
-        match pidfd_send_signal(descriptor, signal) {
+        match pidfd_send_signal(pidfd, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(error) => Err(Failure::local(&error, "stop it as the user who started it")),
         }
     }
 
-    async fn ends_within(&self, patience: Duration) -> bool {
-        let end = Instant::now() + patience;
+    async fn ends_within(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         while self.lives() {
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return false;
             }
             sleep(LOOK).await;
@@ -135,27 +149,28 @@ mod tests {
     async fn a_process_counts_as_killed_from_the_signal_until_it_is_gone() {
         let child = Command::new("sleep").arg("60").kill_on_drop(true).spawn().unwrap();
         let pid = child.id().unwrap() as i32;
-        let running = Running { pid, started: stat(pid).unwrap().started };
-        assert!(!running.is_killed());
-        running.signal(Signal::KILL).unwrap();
-        assert!(running.is_killed());
-        assert!(running.ends_within(Duration::from_secs(30)).await);
-        assert!(running.is_killed());
+        let daemon = Running { pid, started: stat(pid).unwrap().started };
+        assert!(!daemon.is_killed());
+        daemon.signal(Signal::KILL).unwrap();
+        assert!(daemon.is_killed());
+        assert!(daemon.ends_within(Duration::from_secs(30)).await);
+        assert!(daemon.is_killed());
     }
 
     #[test]
     fn a_number_alone_is_no_process() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("x.pid");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("x.pid");
         assert_eq!(find(&path), None);
-        let own = std::process::id() as i32;
-        let started = stat(own).unwrap().started;
-        let boot = boot_id().unwrap();
-        std::fs::write(&path, format!("{own} {started} {boot}\n")).unwrap();
-        assert_eq!(find(&path), Some(Running { pid: own, started }));
-        std::fs::write(&path, format!("{own} {} {boot}\n", started + 1)).unwrap();
-        assert_eq!(find(&path), None, "another process of the same id");
-        std::fs::write(&path, format!("{own} {started} 0\n")).unwrap();
-        assert_eq!(find(&path), None, "of another boot");
+        let own_pid = std::process::id() as i32;
+        let start_ticks = stat(own_pid).unwrap().started;
+        let current_boot_id = boot_id().unwrap();
+        std::fs::write(&path, format!("{own_pid} {start_ticks} {current_boot_id}\n")).unwrap();
+        assert_eq!(find(&path), Some(Running { pid: own_pid, started: start_ticks }));
+        std::fs::write(&path, format!("{own_pid} {} {current_boot_id}\n", start_ticks + 1))
+            .unwrap();
+        assert_eq!(find(&path), None, "the PID was reused");
+        std::fs::write(&path, format!("{own_pid} {start_ticks} 0\n")).unwrap();
+        assert_eq!(find(&path), None, "the file is from another boot");
     }
 }

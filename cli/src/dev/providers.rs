@@ -21,12 +21,13 @@ use yard_runtime::files::{self, FolderLock};
 use yard_sdk::context::{Contexts, Environment};
 use yard_service::{TOKEN_FILE, has_identity};
 
-/// The names of the services, which are also those of their drivers.
+/// The names of the provider services, which are also the names of their drivers.
 pub(super) const NAMES: [&str; 2] = ["local", "qemu"];
 /// How long a provider may take to become active.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The configuration file of a provider.
 #[derive(Serialize)]
 struct Settings {
     driver: &'static str,
@@ -35,73 +36,82 @@ struct Settings {
     local: Option<LocalSettings>,
 }
 
+/// The settings of the `local` driver in that file.
 #[derive(Serialize)]
 struct LocalSettings {
     gang_dir: PathBuf,
 }
 
-/// The name of a provider among the parts.
+/// The component name of a provider.
 pub(super) fn part(name: &str) -> String {
     format!("provider-{name}")
 }
 
-/// Starts the provider that a pool names, if the command is for the development cluster and the
-/// provider is one of its own.
+/// Starts the provider `name` for a new or changed pool. Does nothing unless the command targets
+/// the development cluster, and `name` is one of [`PROVIDER_NAMES`].
 pub(crate) async fn start_for_pool(global: &Global, name: &str) -> Result<(), Failure> {
-    let Some(name) = NAMES.into_iter().find(|known| *known == name) else { return Ok(()) };
+    let Some(name) = NAMES.into_iter().find(|known_name| *known_name == name) else {
+        return Ok(());
+    };
     let environment = Environment::of_process();
     let Ok(layout) = Layout::of_user(&environment) else { return Ok(()) };
     let contexts = Contexts::load(&environment.folder()?)?;
     let context = global.context.as_deref();
     let address = global.address.as_deref();
     let selected = contexts.choose(context, address, &environment)?;
-    let is_own = |own: Vec<String>| selected.context.addresses.iter().any(|it| own.contains(it));
-    if selected.name != CONTEXT || !layout.exists() || !layout.addresses().is_ok_and(is_own) {
+    let is_targeted = |dev_addresses: Vec<String>| {
+        selected.context.addresses.iter().any(|address| dev_addresses.contains(address))
+    };
+    if selected.name != CONTEXT || !layout.exists() || !layout.addresses().is_ok_and(is_targeted) {
         return Ok(());
     }
     let session = Session::open(global).await?;
     let _lock = wait_for_lock(&layout).await?;
     let service = find(&session.client, name).await?;
     // The user may run a service of this name without `yard dev`.
-    let is_ours = service.is_none() || layout.settings(&part(name)).exists();
-    if is_ours && service.as_ref().is_none_or(|service| service.active.is_none()) {
-        start(&layout, &session.client, name, service.is_none()).await?;
+    let is_managed_here = service.is_none() || layout.settings(&part(name)).exists();
+    if is_managed_here && service.as_ref().is_none_or(|service| service.active.is_none()) {
+        let should_register = service.is_none();
+        start(&layout, &session.client, name, should_register).await?;
     }
     Ok(())
 }
 
-/// Starts the providers that ran before, with the machines that `yard dev stop` stopped.
+/// Restarts the providers that ran before, and the machines that `yard dev stop` stopped.
 pub(super) async fn resume(layout: &Layout, client: &Client) -> Result<(), Failure> {
     for name in NAMES {
         let pid_file = layout.pid(&part(name));
         if !pid_file.exists() || process::find(&pid_file).is_some() {
             continue;
         }
-        match find(client, name).await? {
-            Some(_) => start(layout, client, name, false).await?,
-            // `yard service rm` removed it.
-            None => std::fs::remove_file(pid_file).map_err(|error| Failure::local(&error, ""))?,
+        if find(client, name).await?.is_some() {
+            let should_register = false;
+            start(layout, client, name, should_register).await?;
+        } else {
+            // `yard service rm` has removed the service.
+            std::fs::remove_file(pid_file).map_err(|error| Failure::local(&error, ""))?;
         }
     }
     Ok(())
 }
 
-/// Stops the providers and their machines, whose disks are kept. Returns the number of machines.
+/// Stops the providers and their machines, but keeps the machines' disks. Returns the number of
+/// machines that were running.
 pub(super) async fn stop(layout: &Layout, timeout: Duration) -> Result<usize, Failure> {
-    let mut stopped = 0;
+    let mut stopped_count = 0;
     for name in NAMES {
-        if let Some(running) = process::find(&layout.pid(&part(name))) {
-            running.stop(timeout).await?;
+        if let Some(daemon) = process::find(&layout.pid(&part(name))) {
+            daemon.stop(timeout).await?;
         }
         let Some((vms, keys)) = machines(layout, name)? else { continue };
         for key in keys {
             let vm = vms.lock(&key).await.map_err(|error| refused(&error.message))?;
-            stopped += usize::from(vm.state() == Ok(VmState::Running));
+            stopped_count += usize::from(vm.state() == Ok(VmState::Running));
             vm.kill().await.map_err(|error| refused(&error.message))?;
             clean_up(vm.directory(), provider::kill_jobs)?;
         }
     }
-    Ok(stopped)
+    Ok(stopped_count)
 }
 
 /// Removes the cgroups of stopped machines, which are outside the cluster's directory.
@@ -114,45 +124,48 @@ pub(super) async fn remove(layout: &Layout) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Starts a provider, and waits until it is active. With `should_register`, first adds its service
+/// to the cluster.
 async fn start(
     layout: &Layout,
     client: &Client,
     name: &'static str,
-    is_new: bool,
+    should_register: bool,
 ) -> Result<(), Failure> {
-    let part = part(name);
+    let component = part(name);
     let deadline = Instant::now() + START_TIMEOUT;
-    let directory = layout.folder(&part);
-    let file = layout.settings(&part);
-    if !file.exists() {
+    let directory = layout.folder(&component);
+    let config_path = layout.settings(&component);
+    if !config_path.exists() {
         let local = (name == "local").then(|| LocalSettings { gang_dir: layout.gang() });
         let directory = directory.clone();
         let coordinators = layout.addresses()?;
-        write_settings(&file, &Settings { driver: name, directory, coordinators, local })?;
+        write_settings(&config_path, &Settings { driver: name, directory, coordinators, local })?;
     }
-    let config = provider::read(&file)?;
+    let config = provider::read(&config_path)?;
     if config.directory != directory || config.driver != name {
-        let message = format!("{} sets another driver or directory", file.display());
+        let message = format!("{} sets another driver or directory", config_path.display());
         let hint = format!("write driver = {name:?} and directory = {directory:?}");
         return Err(Failure::usage(message, hint));
     }
     files::private_folder(&directory).map_err(|error| Failure::local(&error, ""))?;
-    // A missing prerequisite is reported before the service is registered.
+    // Open the driver first, so that a missing prerequisite is reported before registration.
     let driver = config.settings.open(&provider::context(&directory)?);
     let driver = driver.map_err(|error| refused(&error.message))?;
-    if is_new {
-        if let Some(removed) = process::find(&layout.pid(&part)) {
-            removed.stop(START_TIMEOUT).await?;
+    if should_register {
+        if let Some(stale_daemon) = process::find(&layout.pid(&component)) {
+            stale_daemon.stop(START_TIMEOUT).await?;
         }
         let kind = v1::ServiceKind::Provider.into();
         let request = v1::AddServiceRequest { service: name.into(), kind, ..Default::default() };
         client.add_service(request).await?;
     }
-    if process::find(&layout.pid(&part)).is_none() {
-        if is_new || !has_identity(&directory) {
+    if process::find(&layout.pid(&component)).is_none() {
+        if should_register || !has_identity(&directory) {
             write_token(client, name, &directory).await?;
         }
-        // Before the provider starts: it would have stopped machines deleted, with their outputs.
+        // Reboot stopped machines before the provider starts. Otherwise it would report them as
+        // stopped, and they would be deleted with their outputs.
         for key in machines(layout, name)?.into_iter().flat_map(|(_, keys)| keys) {
             if matches!(driver.get(&key).await, Ok(VmState::Stopped { .. }))
                 && let Err(error) = driver.reboot(&key).await
@@ -160,10 +173,14 @@ async fn start(
                 say(&format!("warning: cannot restart machine {}: {}", key.name, error.message));
             }
         }
-        process::start(layout, &part, &["provider", "--server", &layout.addresses()?.join(",")])?;
+        process::start(
+            layout,
+            &component,
+            &["provider", "--server", &layout.addresses()?.join(",")],
+        )?;
     }
     while find(client, name).await?.is_none_or(|service| service.active.is_none()) {
-        up::check(layout, &part, deadline)?;
+        up::check(layout, &component, deadline)?;
         sleep(POLL_INTERVAL).await;
     }
     say(&format!("provider {name} is up"));
@@ -175,29 +192,36 @@ async fn find(client: &Client, name: &str) -> Result<Option<v1::Service>, Failur
     Ok(services.into_iter().find(|service| service.name == name))
 }
 
+/// Creates a service token, and writes it to the provider's data directory for its first login.
 async fn write_token(client: &Client, name: &str, directory: &Path) -> Result<(), Failure> {
     let service = name.into();
-    let life_ms = up::TOKEN_MS;
-    let request = v1::CreateServiceTokenRequest { service, life_ms, ..Default::default() };
+    let request =
+        v1::CreateServiceTokenRequest { service, life_ms: up::TOKEN_MS, ..Default::default() };
     let token = client.service_token(request).await?.token.unwrap_or_default().text;
     files::write_durably(&directory.join(TOKEN_FILE), token.as_bytes(), files::PRIVATE)
         .map_err(|error| Failure::local(&error, ""))
 }
 
-/// The machines of a provider; none: it has never been used.
+/// Opens the VM store of a provider, and lists its keys; `None` if the provider was never used.
 fn machines(layout: &Layout, name: &str) -> Result<Option<(Vms, Vec<VmKey>)>, Failure> {
     let directory = layout.folder(&part(name));
     let open = || Vms::open(&directory).and_then(|vms| vms.keys().map(|keys| (vms, keys)));
     directory.exists().then(open).transpose().map_err(|error| refused(&error.message))
 }
 
-/// Runs a cleanup function if the machine is an agent process.
-fn clean_up(machine: &Path, function: fn(&Path) -> Result<(), String>) -> Result<(), Failure> {
-    let config = machine.join(AGENT_CONFIG);
-    if config.exists() { function(&config).map_err(|why| refused(&why)) } else { Ok(()) }
+/// Calls `cleanup` with the agent configuration of a machine that is a local agent process. Does
+/// nothing for other machines.
+fn clean_up(machine_dir: &Path, cleanup: fn(&Path) -> Result<(), String>) -> Result<(), Failure> {
+    let config_path = machine_dir.join(AGENT_CONFIG);
+    if config_path.exists() {
+        cleanup(&config_path).map_err(|reason| refused(&reason))
+    } else {
+        Ok(())
+    }
 }
 
-/// Pools may be created concurrently, and only the first command starts the provider.
+/// Waits for the cluster's lock. Pools may be created concurrently, and only the first command
+/// starts the provider.
 async fn wait_for_lock(layout: &Layout) -> Result<FolderLock, Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     loop {

@@ -1,4 +1,4 @@
-//! The start of a development cluster: what is not there is made, what does not run is started.
+//! Starts a development cluster: creates its missing components, and starts the stopped ones.
 
 use super::layout::{COORDINATOR, Layout, coordinator, write_settings};
 use super::{CONTEXT, process, providers};
@@ -21,29 +21,33 @@ use yard_present::text;
 use yard_proto::v1;
 use yard_sdk::context::{Contexts, Environment};
 
-/// Nodes of a new cluster.
+/// The number of nodes in a new cluster.
 const NODES: u16 = 2;
-/// How long the coordinator may take to lead, and the nodes to be up.
+/// The time limit for each startup step, such as electing a leader or waiting for the nodes.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A node that was silent for longer is not up yet, in milliseconds.
+/// A node counts as up only if its last heartbeat is more recent than this.
 const HEARD_MS: u64 = 1_000;
-/// How long nodes that are up may take to say what they can do; early levels keep none of it.
+/// How long to wait for the capabilities of nodes that are up. At early feature levels the cluster
+/// does not store them, so they never appear.
 const TELLS: Duration = Duration::from_secs(2);
-/// The node that gets the GPUs of the machine.
+/// The node that gets the real GPUs of this machine.
 const FIRST: &str = "n1";
-/// Between two looks.
+/// The time between two polls during startup.
 const LOOK: Duration = Duration::from_millis(20);
-/// The life of a token that is used at once.
+/// The lifetime of the tokens that `yard dev` creates and uses immediately.
 pub(super) const TOKEN_MS: u64 = 60_000;
 
+/// The configuration file of a coordinator.
 #[derive(Serialize)]
 struct CoordinatorSettings {
+    #[serde(rename = "folder")]
     folder: PathBuf,
     listen: String,
-    /// It must be the same on all coordinators.
+    /// The longest lease duration, which must be the same on all coordinators; `None`: the default.
     longest_lease_ms: Option<u64>,
 }
 
+/// The configuration file of a node's agent.
 #[derive(Serialize)]
 struct NodeSettings {
     directory: PathBuf,
@@ -57,188 +61,194 @@ struct NodeSettings {
     cpus_bound: bool,
 }
 
-/// Starts the whole, and waits until its nodes are up.
+/// Starts the cluster, and waits until its nodes are up.
 pub(super) async fn start(layout: &Layout, args: &DevArgs, build: Build) -> Result<(), Failure> {
     let environment = Environment::of_process();
-    let folder = environment.folder()?;
+    let contexts_dir = environment.folder()?;
     if !layout.exists() {
-        make(layout, &folder).await?;
+        make(layout, &contexts_dir).await?;
     }
     // A process can take a while to exit after `kill -9`, and must not be mistaken for running.
-    let running = super::parts(layout).into_iter().filter_map(|(_, running)| running);
-    for killed in running.filter(process::Running::is_killed) {
+    let daemons = super::parts(layout).into_iter().filter_map(|(_, daemon)| daemon);
+    for killed in daemons.filter(process::Running::is_killed) {
         killed.stop(PATIENCE).await?;
     }
-    for part in layout.coordinators() {
-        start_part(layout, &part, &["coordinator", "run"])?;
+    for component in layout.coordinators() {
+        start_part(layout, &component, &["coordinator", "run"])?;
     }
-    let mut contexts = Contexts::load(&folder)?;
+    let mut contexts = Contexts::load(&contexts_dir)?;
     if contexts.current.as_deref() != Some(CONTEXT) {
         contexts.switch(CONTEXT)?;
-        contexts.save(&folder)?;
+        contexts.save(&contexts_dir)?;
     }
     let context = contexts.contexts[CONTEXT].clone();
-    let client = Client::connect(&context.options(context.load_identity()?, false, on_wait))?;
+    let addresses_only = false;
+    let client_options = context.options(context.load_identity()?, addresses_only, on_wait);
+    let client = Client::connect(&client_options)?;
     lead(layout, &client).await?;
     grow(layout, args.coordinators.unwrap_or(1), &client, build).await?;
     let addresses = layout.addresses()?;
     if addresses != context.addresses {
-        let known = contexts.contexts.get_mut(CONTEXT);
-        known.into_iter().for_each(|known| known.addresses.clone_from(&addresses));
-        contexts.save(&folder)?;
+        if let Some(stored_context) = contexts.contexts.get_mut(CONTEXT) {
+            stored_context.addresses.clone_from(&addresses);
+        }
+        contexts.save(&contexts_dir)?;
     }
-    let there = layout.nodes();
-    let wanted = args.nodes.unwrap_or(if there.is_empty() { NODES } else { 0 });
-    let names = (1..=wanted).map(|number| format!("n{number}"));
-    let more: Vec<String> = names.filter(|name| !there.contains(name)).collect();
-    let mut kept = 0;
-    for node in there.iter().chain(&more) {
-        let running = process::find(&layout.pid(node)).is_some();
-        if running {
-            kept += 1;
+    let existing_nodes = layout.nodes();
+    let node_count = args.nodes.unwrap_or(if existing_nodes.is_empty() { NODES } else { 0 });
+    let names = (1..=node_count).map(|number| format!("n{number}"));
+    let new_nodes: Vec<String> = names.filter(|name| !existing_nodes.contains(name)).collect();
+    let mut already_running_count = 0;
+    for node in existing_nodes.iter().chain(&new_nodes) {
+        let is_running = process::find(&layout.pid(node)).is_some();
+        if is_running {
+            already_running_count += 1;
         } else {
             settle(layout, node, &addresses, args.gpus_fake)?;
             join(layout, node, &client).await?;
         }
         start_part(layout, node, &["agent", "run"])?;
     }
-    let nodes: Vec<String> = there.into_iter().chain(more).collect();
+    let nodes: Vec<String> = existing_nodes.into_iter().chain(new_nodes).collect();
     await_nodes(layout, &client, &nodes).await?;
     providers::resume(layout, &client).await?;
-    tell_unchanged(args, nodes.len(), kept);
-    let list = addresses.join(", ");
+    tell_unchanged(args, nodes.len(), already_running_count);
+    let address_list = addresses.join(", ");
     let root = layout.root().display();
-    say(&format!("coordinator at {list}, context {CONTEXT}, files in {root}"));
+    say(&format!("coordinator at {address_list}, context {CONTEXT}, files in {root}"));
     Ok(())
 }
 
-/// Says what was wished and is not done to a cluster that is there.
-fn tell_unchanged(args: &DevArgs, nodes: usize, running: usize) {
-    if args.nodes.is_some_and(|wanted| usize::from(wanted) < nodes) {
+/// Prints a note for each flag that cannot be applied to the existing cluster.
+fn tell_unchanged(args: &DevArgs, node_count: usize, running_count: usize) {
+    if args.nodes.is_some_and(|requested| usize::from(requested) < node_count) {
         say(&format!(
-            "note: the cluster already has {nodes} nodes; to have fewer, run `yard dev \
+            "note: the cluster already has {node_count} nodes; to have fewer, run `yard dev \
              reset` first"
         ));
     }
-    if args.gpus_fake.is_some() && running > 0 {
+    if args.gpus_fake.is_some() && running_count > 0 {
         say("note: running nodes keep their GPUs; to change them, run `yard dev stop` first");
     }
 }
 
-/// Adds coordinators until there are so many, and waits until all of them vote.
-async fn grow(layout: &Layout, wanted: u16, client: &Client, build: Build) -> Result<(), Failure> {
-    let there = layout.coordinators();
-    for part in (1..=wanted).map(coordinator).filter(|part| !there.contains(part)) {
-        let listen = if layout.settings(&part).exists() {
-            // An earlier start got no further.
-            layout.address(&part)?
+/// Adds coordinators until there are `count` of them, and waits until all of them are voters.
+async fn grow(layout: &Layout, count: u16, client: &Client, build: Build) -> Result<(), Failure> {
+    let existing = layout.coordinators();
+    for component in (1..=count).map(coordinator).filter(|component| !existing.contains(component))
+    {
+        let listen = if layout.settings(&component).exists() {
+            // An earlier start was interrupted after it wrote the configuration.
+            layout.address(&component)?
         } else {
             free_port(layout.hash(), &layout.addresses()?)?.to_string()
         };
         take_back(client, &listen).await?;
         let request = v1::CreateMemberTokenRequest { life_ms: TOKEN_MS, ..Default::default() };
         let token = client.member_token(request).await?.token.unwrap_or_default().text;
-        let folder = layout.folder(&part);
-        let lease = Some(layout.options(COORDINATOR)?.lease).filter(|it| it.lease_ms() != LEASE_MS);
-        let longest_lease_ms = lease.map(|lease| lease.lease_ms());
-        let settings = CoordinatorSettings {
-            folder: folder.clone(),
+        let data_dir = layout.folder(&component);
+        let lease_ms = layout.options(COORDINATOR)?.lease.lease_ms();
+        let longest_lease_ms = (lease_ms != LEASE_MS).then_some(lease_ms);
+        let config = CoordinatorSettings {
+            folder: data_dir.clone(),
             listen: listen.clone(),
             longest_lease_ms,
         };
-        if !layout.settings(&part).exists() {
-            write_settings(&layout.settings(&part), &settings)?;
+        if !layout.settings(&component).exists() {
+            write_settings(&layout.settings(&component), &config)?;
         }
-        daemon::enter(&folder, &token, layout.addresses()?, &listen, PATIENCE, build).await?;
-        start_part(layout, &part, &["coordinator", "run"])?;
+        daemon::enter(&data_dir, &token, layout.addresses()?, &listen, PATIENCE, build).await?;
+        start_part(layout, &component, &["coordinator", "run"])?;
     }
-    let end = Instant::now() + PATIENCE;
-    for part in layout.coordinators() {
-        let address = layout.address(&part)?;
+    let deadline = Instant::now() + PATIENCE;
+    for component in layout.coordinators() {
+        let address = layout.address(&component)?;
         while !votes(client, &address).await? {
-            check(layout, &part, end)?;
+            check(layout, &component, deadline)?;
             sleep(LOOK).await;
         }
     }
     Ok(())
 }
 
-/// Takes back a join that was let in and never heard of it: there is no folder for its member, so
-/// nobody can be it.
+/// Removes the coordinators at `address`. One remains if the cluster accepted an earlier join whose
+/// response was lost. It has no data directory, so it can never run.
 async fn take_back(client: &Client, address: &str) -> Result<(), Failure> {
     let status = client.status(v1::StatusRequest { brief: true }).await?;
-    for lost in status.members.iter().filter(|member| member.address == address) {
-        let request = v1::RemoveMemberRequest { member_id: lost.id };
+    for stale_member in status.members.iter().filter(|member| member.address == address) {
+        let request = v1::RemoveMemberRequest { member_id: stale_member.id };
         client.remove_member(request).await?;
     }
     Ok(())
 }
 
-/// Whether the coordinator at this address votes.
+/// Whether the coordinator at this address is a voter.
 async fn votes(client: &Client, address: &str) -> Result<bool, Failure> {
     let status = client.status(v1::StatusRequest { brief: true }).await?;
-    let found = status.members.iter().find(|member| member.address == address);
-    let role = found.map(v1::Member::role);
+    let coordinator_status = status.members.iter().find(|member| member.address == address);
+    let role = coordinator_status.map(v1::Member::role);
     Ok(matches!(role, Some(v1::MemberRole::Leader | v1::MemberRole::Follower)))
 }
 
-/// Makes the cluster, its administrator, and the context.
-async fn make(layout: &Layout, folder: &Path) -> Result<(), Failure> {
+/// Creates the cluster, its administrator, and the client context.
+async fn make(layout: &Layout, contexts_dir: &Path) -> Result<(), Failure> {
     let listen = free_port(layout.hash(), &[])?.to_string();
     let admin = yard_agent_base::account::own_login().filter(|login| is_user_name(login));
     let admin = admin.unwrap_or_else(|| "admin".into());
-    let settings = CoordinatorSettings {
+    let config = CoordinatorSettings {
         folder: layout.folder(COORDINATOR),
         listen: listen.clone(),
         longest_lease_ms: None,
     };
-    write_settings(&layout.settings(COORDINATOR), &settings)?;
-    let mut contexts = Contexts::load(folder)?;
-    let mut keep = |made: &_| daemon::remember(&mut contexts, folder, CONTEXT, made);
-    daemon::make(&layout.folder(COORDINATOR), &listen, &admin, None, &mut keep).await
+    write_settings(&layout.settings(COORDINATOR), &config)?;
+    let mut contexts = Contexts::load(contexts_dir)?;
+    let mut save_context =
+        |cluster: &_| daemon::remember(&mut contexts, contexts_dir, CONTEXT, cluster);
+    daemon::make(&layout.folder(COORDINATOR), &listen, &admin, None, &mut save_context).await
 }
 
-/// Starts a part unless it runs.
-fn start_part(layout: &Layout, part: &str, words: &[&str]) -> Result<(), Failure> {
-    if process::find(&layout.pid(part)).is_none() {
-        process::start(layout, part, words)?;
+/// Starts a component's daemon, unless it is running.
+fn start_part(layout: &Layout, component: &str, arguments: &[&str]) -> Result<(), Failure> {
+    if process::find(&layout.pid(component)).is_none() {
+        process::start(layout, component, arguments)?;
     }
     Ok(())
 }
 
-/// Writes the settings of a node. Without a wish, its GPUs stay as they are.
+/// Writes the configuration of a node. An existing one is kept unless `gpus_fake` is given.
 fn settle(
     layout: &Layout,
     node: &str,
     addresses: &[String],
     gpus_fake: Option<u16>,
 ) -> Result<(), Failure> {
-    let settings = layout.settings(node);
-    if gpus_fake.is_none() && settings.exists() {
+    let config_path = layout.settings(node);
+    if gpus_fake.is_none() && config_path.exists() {
         return Ok(());
     }
-    // Names of groups are the machine's, and there may be other development clusters on it.
-    let place = layout.hash();
+    // Cgroup names are global, and other development clusters may run on this machine.
+    let cluster_hash = layout.hash();
     write_settings(
-        &settings,
+        &config_path,
         &NodeSettings {
             directory: layout.folder(node),
             coordinators: addresses.to_vec(),
             address: "127.0.0.1".into(),
             gang_dir: layout.gang(),
-            cgroup: format!("yard-dev-{place:016x}-{node}"),
+            cgroup: format!("yard-dev-{cluster_hash:016x}-{node}"),
             gpus_fake: gpus_fake.unwrap_or(0),
-            // All nodes are on one machine, and each GPU belongs to one of them.
+            // All nodes share this machine, so only one of them may offer its real GPUs.
             gpus: node == FIRST || gpus_fake.is_some_and(|count| count > 0),
-            // The machine is one person's; without root that is the only account anyway.
+            // The cluster has one user, and without root the agent could not switch accounts
+            // anyway.
             jobs_as_agent: true,
-            // Its nodes share the CPUs of one machine, each of them counting all of these.
+            // Do not pin jobs to CPUs: every node offers all CPUs of this machine.
             cpus_bound: false,
         },
     )
 }
 
-/// Makes a directory that of a node, unless it is one.
+/// Joins a node to the cluster, unless it has already joined.
 async fn join(layout: &Layout, node: &str, client: &Client) -> Result<(), Failure> {
     let program = agent::program()?;
     let options = yard_agent::service::Options::read(&layout.settings(node), program);
@@ -258,42 +268,42 @@ async fn join(layout: &Layout, node: &str, client: &Client) -> Result<(), Failur
     Ok(())
 }
 
-/// Waits until a coordinator leads.
+/// Waits until the cluster has a leader.
 async fn lead(layout: &Layout, client: &Client) -> Result<(), Failure> {
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let status = client.status(v1::StatusRequest { brief: true }).await;
         if status.is_ok_and(|status| status.leader.is_some()) {
             return Ok(());
         }
-        check(layout, COORDINATOR, end)?;
+        check(layout, COORDINATOR, deadline)?;
         sleep(LOOK).await;
     }
 }
 
-/// Waits until the nodes are up.
+/// Waits until the nodes are up, and prints the resources of each.
 async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Result<(), Failure> {
-    let end = Instant::now() + PATIENCE;
-    let mut first_up = None;
-    for node in nodes {
+    let deadline = Instant::now() + PATIENCE;
+    let mut first_up_at = None;
+    for name in nodes {
         loop {
-            let request = v1::GetNodeRequest { node: node.clone() };
-            let found = client.node(request).await?.node.unwrap_or_default();
-            check(layout, node, end)?;
-            let heard = found.silent_ms.is_some_and(|silent_ms| silent_ms < HEARD_MS);
-            let is_up = found.state() == v1::NodeState::Up && heard;
-            let is_late = is_up && first_up.get_or_insert_with(Instant::now).elapsed() > TELLS;
-            if is_up && (is_late || !found.capabilities.is_empty()) {
-                let gpus = match found.gpus.first() {
+            let request = v1::GetNodeRequest { node: name.clone() };
+            let node = client.node(request).await?.node.unwrap_or_default();
+            check(layout, name, deadline)?;
+            let has_recent_heartbeat =
+                node.silent_ms.is_some_and(|heartbeat_age_ms| heartbeat_age_ms < HEARD_MS);
+            let is_up = node.state() == v1::NodeState::Up && has_recent_heartbeat;
+            let has_waited_enough =
+                is_up && first_up_at.get_or_insert_with(Instant::now).elapsed() > TELLS;
+            if is_up && (has_waited_enough || !node.capabilities.is_empty()) {
+                let gpus = match node.gpus.first() {
                     None => String::new(),
-                    Some(gpu) => format!(", {} GPUs ({})", found.gpus.len(), gpu.model),
+                    Some(gpu) => format!(", {} GPUs ({})", node.gpus.len(), gpu.model),
                 };
-                let amounts = found.amounts.unwrap_or_default();
-                let cpus = amounts.cpu_milli;
-                let memory = amounts.memory_bytes;
-                let cpus = text::cpus(cpus);
-                let memory = text::bytes(memory);
-                say(&format!("{node} is up: {cpus} CPUs, {memory}{gpus}"));
+                let amounts = node.amounts.unwrap_or_default();
+                let cpus = text::cpus(amounts.cpu_milli);
+                let memory = text::bytes(amounts.memory_bytes);
+                say(&format!("{name} is up: {cpus} CPUs, {memory}{gpus}"));
                 break;
             }
             sleep(LOOK).await;
@@ -302,43 +312,48 @@ async fn await_nodes(layout: &Layout, client: &Client, nodes: &[String]) -> Resu
     Ok(())
 }
 
-/// Fails when a part has ended, or takes too long.
-pub(super) fn check(layout: &Layout, part: &str, end: Instant) -> Result<(), Failure> {
-    let ended = process::find(&layout.pid(part)).is_none();
-    if !ended && Instant::now() < end {
+/// Fails with the end of a component's log if its daemon has exited, or if `deadline` has passed.
+pub(super) fn check(layout: &Layout, component: &str, deadline: Instant) -> Result<(), Failure> {
+    let has_exited = process::find(&layout.pid(component)).is_none();
+    if !has_exited && Instant::now() < deadline {
         return Ok(());
     }
-    let what = if ended {
-        format!("{part} exited during startup")
+    let problem = if has_exited {
+        format!("{component} exited during startup")
     } else {
-        format!("{part} is not up after {}", format_duration(PATIENCE.as_millis()))
+        format!("{component} is not up after {}", format_duration(PATIENCE.as_millis()))
     };
-    let message = format!("{what}; its log ends with\n{}", layout.last_lines(part, 8));
-    Err(Failure::new(exit::REFUSED, message, format!("see {}", layout.log(part).display())))
+    let line_count = 8;
+    let message =
+        format!("{problem}; its log ends with\n{}", layout.last_lines(component, line_count));
+    Err(Failure::new(exit::REFUSED, message, format!("see {}", layout.log(component).display())))
 }
 
-/// A port of loopback that nothing uses now, and that is none of the taken ones. `wish` says where
-/// to begin: clusters that wish differently do not meet, also while one of them is stopped.
-fn free_port(wish: u64, taken: &[String]) -> Result<SocketAddr, Failure> {
+/// Finds a free loopback port that is not in `reserved_addresses`. The search starts at an offset
+/// given by `seed`, so that different clusters rarely choose the same port, even while one is
+/// stopped.
+fn free_port(seed: u64, reserved_addresses: &[String]) -> Result<SocketAddr, Failure> {
     const PORTS: std::ops::Range<u16> = 7_100..8_100;
-    let count = u64::from(PORTS.end - PORTS.start);
-    let nth = |step: u64| PORTS.start + (wish.wrapping_add(step) % count) as u16;
-    let any = std::iter::once(0);
-    let listener = (0..count)
-        .map(nth)
-        .chain(any)
+    let port_count = u64::from(PORTS.end - PORTS.start);
+    let nth_port = |step: u64| PORTS.start + (seed.wrapping_add(step) % port_count) as u16;
+    let ephemeral_port = std::iter::once(0);
+    let free_address = (0..port_count)
+        .map(nth_port)
+        .chain(ephemeral_port)
         .filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?.local_addr().ok())
-        // Whoever has it may not listen yet.
-        .filter(|address| !taken.contains(&address.to_string()))
+        // The coordinator that has a reserved address may not be listening yet.
+        .filter(|address| !reserved_addresses.contains(&address.to_string()))
         // The UDP port is a lock against a concurrent `yard dev`, held until this process exits.
         .find(|address| UdpSocket::bind(address).map(std::mem::forget).is_ok());
-    listener.ok_or_else(|| Failure::new(exit::REFUSED, "cannot find a free port on 127.0.0.1", ""))
+    free_address
+        .ok_or_else(|| Failure::new(exit::REFUSED, "cannot find a free port on 127.0.0.1", ""))
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn a_port_is_not_chosen_again_before_its_daemon_listens() {
-        assert_ne!(super::free_port(7, &[]).unwrap(), super::free_port(7, &[]).unwrap());
+        let seed = 7;
+        assert_ne!(super::free_port(seed, &[]).unwrap(), super::free_port(seed, &[]).unwrap());
     }
 }
