@@ -1,4 +1,4 @@
-//! The account of a daemon, and what is handed to it.
+//! Looks up and creates the Unix account of a daemon, and makes it the owner of files.
 
 use super::plan::StepOutcome;
 use rustix::fs::OFlags;
@@ -9,21 +9,21 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use yard_cli::failure::{Failure, exit};
 
-/// Names of accounts are no longer.
+/// The maximum length of an account name.
 const NAME_BYTES_MAX: usize = 32;
 
-/// The numbers of an account.
+/// The user and group ids of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Account {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
 }
 
-/// Refuses what is no name of an account, before it meets a program or a unit file.
+/// Rejects an invalid account name before it is passed to a program or written to a unit file.
 pub(super) fn check_name(name: &str) -> Result<(), Failure> {
-    let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
-    let begins = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_');
-    if begins && name.len() <= NAME_BYTES_MAX && name.chars().all(legal) {
+    let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
+    let has_valid_start = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_');
+    if has_valid_start && name.len() <= NAME_BYTES_MAX && name.chars().all(is_valid_char) {
         Ok(())
     } else {
         let hint = "use lower-case letters, digits, - and _, and begin with a letter";
@@ -31,50 +31,51 @@ pub(super) fn check_name(name: &str) -> Result<(), Failure> {
     }
 }
 
-/// An account of this machine, wherever its names come from.
+/// Looks up an account of this machine with `getent`, which also covers sources such as LDAP.
 pub(crate) fn find(name: &str) -> Result<Option<Account>, Failure> {
-    let ran = Command::new("getent").args(["passwd", name]).stdin(Stdio::null()).output();
-    let ran = ran.map_err(|error| missing("getent", &error))?;
-    Ok(read(&String::from_utf8_lossy(&ran.stdout), name))
+    let result = Command::new("getent").args(["passwd", name]).stdin(Stdio::null()).output();
+    let output = result.map_err(|error| missing("getent", &error))?;
+    Ok(read(&String::from_utf8_lossy(&output.stdout), name))
 }
 
-/// The account of this name among lines such as those of `/etc/passwd`.
-fn read(lines: &str, name: &str) -> Option<Account> {
-    let fields = |line: &str| {
+/// Finds the account `name` in text that has the format of `/etc/passwd`.
+fn read(passwd: &str, name: &str) -> Option<Account> {
+    let parse_line = |line: &str| {
         let mut fields = line.split(':');
-        let found = fields.next()? == name;
+        let is_match = fields.next()? == name;
+        // Skip the password field.
         let uid = fields.nth(1)?.parse().ok()?;
         let gid = fields.next()?.parse().ok()?;
-        found.then_some(Account { uid, gid })
+        is_match.then_some(Account { uid, gid })
     };
-    lines.lines().find_map(fields)
+    passwd.lines().find_map(parse_line)
 }
 
-/// Makes a system account, on the machine whose files lie below `root`.
+/// Creates a system account, unless it exists. `root` is `/`, or the root of a machine image.
 pub(super) fn make(root: &Path, name: &str, home: &Path) -> Result<StepOutcome, Failure> {
-    let here = root == Path::new("/");
-    let known = if here {
+    let is_this_machine = root == Path::new("/");
+    let exists = if is_this_machine {
         find(name)?.is_some()
     } else {
-        let lines = std::fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
-        read(&lines, name).is_some()
+        let passwd = std::fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
+        read(&passwd, name).is_some()
     };
-    if known {
+    if exists {
         return Ok(StepOutcome::Same);
     }
     let mut command = Command::new("useradd");
-    if !here {
+    if !is_this_machine {
         command.arg("--root").arg(std::path::absolute(root).as_deref().unwrap_or(root));
     }
     command.args(["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"]);
     command.arg("--home-dir").arg(home).arg(name).stdin(Stdio::null());
-    let ran = command.output().map_err(|error| missing("useradd", &error))?;
-    if ran.status.success() {
+    let output = command.output().map_err(|error| missing("useradd", &error))?;
+    if output.status.success() {
         return Ok(StepOutcome::Changed);
     }
-    let said = String::from_utf8_lossy(&ran.stderr).trim().to_string();
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_string();
     let hint = "create the account manually, and pass it with --user NAME";
-    Err(Failure::new(exit::REFUSED, format!("cannot create the account {name}: {said}"), hint))
+    Err(Failure::new(exit::REFUSED, format!("cannot create the account {name}: {stderr}"), hint))
 }
 
 fn missing(program: &str, error: &io::Error) -> Failure {
@@ -82,48 +83,50 @@ fn missing(program: &str, error: &io::Error) -> Failure {
     Failure::new(exit::REFUSED, format!("cannot run {program}: {error}"), hint)
 }
 
-/// Hands a directory that this process made, with all that is in it, to an account.
+/// Makes `owner` the owner of a private directory that this process created, and of its contents.
 ///
-/// The directory itself goes last: until then nobody but root gets into it, so nothing in it can
-/// be another thing than it was looked at as. One that is the account's already is left alone.
-pub(crate) fn hand_over(directory: &Path, to: Account) -> io::Result<()> {
-    let found = std::fs::symlink_metadata(directory)?;
-    if found.uid() == to.uid {
+/// The directory itself changes owner last. Until then only root can enter it, so no entry can be
+/// replaced between its check and its `chown`. A directory that `owner` already owns is not
+/// changed.
+pub(crate) fn hand_over(directory: &Path, owner: Account) -> io::Result<()> {
+    let metadata = std::fs::symlink_metadata(directory)?;
+    if metadata.uid() == owner.uid {
         return Ok(());
     }
-    if found.mode() & 0o077 != 0 {
-        let text = format!("{} is accessible to other users", directory.display());
-        return Err(io::Error::other(text));
+    if metadata.mode() & 0o077 != 0 {
+        let message = format!("{} is accessible to other users", directory.display());
+        return Err(io::Error::other(message));
     }
-    below(directory, to)
+    below(directory, owner)
 }
 
-/// Hands over the files that root has put into a directory of an account.
+/// Makes `owner` the owner of the files that root has put into a directory of that account.
 ///
-/// The account may change what is there meanwhile. So only an open file is looked at and given, and
-/// none that has a second name, which may be one that root needs.
-pub(crate) fn hand_over_files(directory: &Path, to: Account) -> io::Result<()> {
+/// The account can change the directory concurrently. So each file is checked and changed through
+/// its open descriptor. A file with a second hard link is skipped: it could be any file of root.
+pub(crate) fn hand_over_files(directory: &Path, owner: Account) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let mut options = OpenOptions::new();
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
         let file = options.read(true).custom_flags(flags.cast_signed()).open(entry?.path());
-        // A link is no file.
+        // Skip symlinks, which `O_NOFOLLOW` refuses to open.
         let Ok(file) = file else { continue };
-        let found = file.metadata()?;
-        if found.is_file() && found.uid() != to.uid && found.nlink() == 1 {
-            fchown(&file, Some(to.uid), Some(to.gid))?;
+        let metadata = file.metadata()?;
+        if metadata.is_file() && metadata.uid() != owner.uid && metadata.nlink() == 1 {
+            fchown(&file, Some(owner.uid), Some(owner.gid))?;
         }
     }
     Ok(())
 }
 
-fn below(path: &Path, to: Account) -> io::Result<()> {
+/// Changes the owner of a tree from the leaves up, without following symlinks.
+fn below(path: &Path, owner: Account) -> io::Result<()> {
     if std::fs::symlink_metadata(path)?.is_dir() {
         for entry in std::fs::read_dir(path)? {
-            below(&entry?.path(), to)?;
+            below(&entry?.path(), owner)?;
         }
     }
-    lchown(path, Some(to.uid), Some(to.gid))
+    lchown(path, Some(owner.uid), Some(owner.gid))
 }
 
 #[cfg(test)]
@@ -133,9 +136,10 @@ mod tests {
 
     #[test]
     fn accounts_are_found_by_their_whole_name() {
-        let lines = "root:x:0:0:root:/root:/bin/bash\nyard:x:998:997::/nonexistent:/sbin/nologin\n";
-        assert_eq!(read(lines, "yard"), Some(Account { uid: 998, gid: 997 }));
-        assert_eq!(read(lines, "yar"), None);
+        let passwd =
+            "root:x:0:0:root:/root:/bin/bash\nyard:x:998:997::/nonexistent:/sbin/nologin\n";
+        assert_eq!(read(passwd, "yard"), Some(Account { uid: 998, gid: 997 }));
+        assert_eq!(read(passwd, "yar"), None);
         assert_eq!(read("yard:x:many:1::/:", "yard"), None);
         assert_eq!(find("root").unwrap(), Some(Account { uid: 0, gid: 0 }));
         assert_eq!(find("no-such-account").unwrap(), None);
@@ -153,50 +157,51 @@ mod tests {
 
     #[test]
     fn a_directory_that_is_open_is_not_handed_over() {
-        let folder = tempfile::tempdir().unwrap();
-        let own = std::fs::metadata(folder.path()).unwrap();
-        let uid = own.uid();
-        let gid = own.gid();
-        hand_over(folder.path(), Account { uid, gid }).unwrap();
-        let open = std::fs::Permissions::from_mode(0o755);
-        std::fs::set_permissions(folder.path(), open).unwrap();
-        let other = Account { uid: uid + 1, gid };
-        assert!(hand_over(folder.path(), other).is_err());
+        let directory = tempfile::tempdir().unwrap();
+        let metadata = std::fs::metadata(directory.path()).unwrap();
+        let uid = metadata.uid();
+        let gid = metadata.gid();
+        hand_over(directory.path(), Account { uid, gid }).unwrap();
+        let world_readable = std::fs::Permissions::from_mode(0o755);
+        std::fs::set_permissions(directory.path(), world_readable).unwrap();
+        let other_account = Account { uid: uid + 1, gid };
+        assert!(hand_over(directory.path(), other_account).is_err());
     }
 
     #[test]
     fn files_of_root_are_handed_over_and_nothing_that_lies_elsewhere_as_root() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
-        let at = |name: &str| folder.path().join(name);
+        let path_of = |name: &str| directory.path().join(name);
         for name in ["key", "elsewhere"] {
-            std::fs::write(at(name), "").unwrap();
+            std::fs::write(path_of(name), "").unwrap();
         }
-        let keys = at("keys");
-        std::fs::create_dir(&keys).unwrap();
-        std::fs::rename(at("key"), keys.join("key")).unwrap();
-        std::fs::hard_link(at("elsewhere"), keys.join("name")).unwrap();
-        std::os::unix::fs::symlink(at("elsewhere"), keys.join("link")).unwrap();
-        hand_over_files(&keys, Account { uid: 1, gid: 1 }).unwrap();
-        let owner = |path: &Path| std::fs::metadata(path).unwrap().uid();
-        assert_eq!((owner(&keys.join("key")), owner(&at("elsewhere"))), (1, 0));
+        let keys_dir = path_of("keys");
+        std::fs::create_dir(&keys_dir).unwrap();
+        std::fs::rename(path_of("key"), keys_dir.join("key")).unwrap();
+        std::fs::hard_link(path_of("elsewhere"), keys_dir.join("name")).unwrap();
+        std::os::unix::fs::symlink(path_of("elsewhere"), keys_dir.join("link")).unwrap();
+        hand_over_files(&keys_dir, Account { uid: 1, gid: 1 }).unwrap();
+        let owner_uid = |path: &Path| std::fs::metadata(path).unwrap().uid();
+        assert_eq!(owner_uid(&keys_dir.join("key")), 1);
+        assert_eq!(owner_uid(&path_of("elsewhere")), 0);
     }
 
     #[test]
     fn all_of_a_directory_is_handed_over_and_links_are_not_followed_as_root() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
-        let closed = std::fs::Permissions::from_mode(0o700);
-        std::fs::set_permissions(folder.path(), closed).unwrap();
-        let outside = tempfile::NamedTempFile::new().unwrap();
-        std::fs::create_dir(folder.path().join("a")).unwrap();
-        std::fs::write(folder.path().join("a/b"), "").unwrap();
-        std::os::unix::fs::symlink(outside.path(), folder.path().join("a/c")).unwrap();
-        hand_over(folder.path(), Account { uid: 1, gid: 1 }).unwrap();
+        let owner_only = std::fs::Permissions::from_mode(0o700);
+        std::fs::set_permissions(directory.path(), owner_only).unwrap();
+        let outside_file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::create_dir(directory.path().join("a")).unwrap();
+        std::fs::write(directory.path().join("a/b"), "").unwrap();
+        std::os::unix::fs::symlink(outside_file.path(), directory.path().join("a/c")).unwrap();
+        hand_over(directory.path(), Account { uid: 1, gid: 1 }).unwrap();
         for path in ["", "a", "a/b", "a/c"] {
-            let found = std::fs::symlink_metadata(folder.path().join(path)).unwrap();
-            assert_eq!((found.uid(), found.gid()), (1, 1), "{path}");
+            let metadata = std::fs::symlink_metadata(directory.path().join(path)).unwrap();
+            assert_eq!((metadata.uid(), metadata.gid()), (1, 1), "{path}");
         }
-        assert_eq!(std::fs::metadata(outside.path()).unwrap().uid(), 0);
+        assert_eq!(std::fs::metadata(outside_file.path()).unwrap().uid(), 0);
     }
 }

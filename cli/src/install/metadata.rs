@@ -12,15 +12,18 @@ use yard_cli::args::InstallArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::say;
 
+/// Printed by an installation without the rule.
 pub(super) const WARNING: &str = "warning: every account on this host can use the provider's cloud \
     identity to create and delete VMs; to prevent that, add --restrict-metadata";
+/// Printed by `yard provider uninstall`, which does not remove the rule.
 pub(super) const KEPT: &str = "yard-metadata.service is kept, because this VM still has its cloud \
     identity; to remove it, see \"Protect the provider's identity\" in the manual";
 
 const UNIT: &str = "yard-metadata.service";
 const RULES: &str = "/etc/yard/metadata.nft";
 const NFT: &str = "/usr/sbin/nft";
-/// The address in all three clouds, and the IPv6 addresses on AWS and Google Cloud.
+/// The metadata service's IPv4 address on Azure, AWS and Google Cloud, and its IPv6 addresses on
+/// AWS and Google Cloud.
 const ADDRESSES: [&str; 3] = ["169.254.169.254", "fd00:ec2::254", "fd20:ce::254"];
 
 /// Whether an earlier installation has added the rule.
@@ -28,7 +31,8 @@ pub(super) fn is_installed(root: &Path) -> bool {
     root.join(UNITS.trim_start_matches('/')).join(UNIT).exists()
 }
 
-/// The steps that install the rule. `host` is that of the configured metadata endpoint.
+/// The steps that install the rule. `host` is the host of the configured metadata endpoint, and
+/// `user` is the provider's account.
 pub(super) fn steps(
     args: &InstallArgs,
     host: Option<&str>,
@@ -38,11 +42,11 @@ pub(super) fn steps(
         let message = format!("cannot restrict the metadata service: {NFT} does not exist");
         return Err(Failure::new(exit::REFUSED, message, "install the package nftables"));
     }
-    let unit = Path::new(UNITS).join(UNIT);
+    let unit_path = Path::new(UNITS).join(UNIT);
     Ok(vec![
         Step::File { path: RULES.into(), text: rules(host, user), keeps: false },
-        Step::File { path: unit.clone(), text: unit_text(), keeps: false },
-        Step::Link { path: Path::new(UNITS).join(WANTED).join(UNIT), to: unit },
+        Step::File { path: unit_path.clone(), text: unit_text(), keeps: false },
+        Step::Link { path: Path::new(UNITS).join(WANTED).join(UNIT), to: unit_path },
     ])
 }
 
@@ -55,20 +59,23 @@ pub(super) fn activate(args: &InstallArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Whether the installation changes this machine: it is neither a dry run nor for an image.
 fn is_live(args: &InstallArgs) -> bool {
     args.root == Path::new("/") && !args.dry_run
 }
 
+/// The text of the nftables rule file.
 fn rules(host: Option<&str>, user: &str) -> String {
-    // A host name stands for one of the usual addresses, and loopback for a mock or a proxy.
+    // Skip a configured host name, which resolves to one of the standard addresses, and a loopback
+    // address, which belongs to a mock or a proxy.
     let addresses = ADDRESSES.into_iter().chain(host).filter_map(|text| text.parse().ok());
     let addresses: BTreeSet<IpAddr> =
         addresses.filter(|address: &IpAddr| !address.is_loopback()).collect();
-    let refusal = |address: &IpAddr| {
+    let reject_rule = |address: &IpAddr| {
         let family = if address.is_ipv4() { "ip" } else { "ip6" };
         format!("        {family} daddr {address} tcp dport != 53 reject with tcp reset\n")
     };
-    let refusals: String = addresses.iter().map(refusal).collect();
+    let reject_rules: String = addresses.iter().map(reject_rule).collect();
     format!(
         "\
 # Written by yard, and overwritten by the next install.
@@ -77,7 +84,7 @@ delete table inet yard_metadata
 table inet yard_metadata {{
     # Google Cloud serves DNS and NTP at the same address.
     chain refuse {{
-{refusals}    }}
+{reject_rules}    }}
     chain output {{
         type filter hook output priority 0;
         meta skuid != {{ 0, \"{user}\" }} jump refuse

@@ -1,14 +1,16 @@
-//! `yard agent|coordinator|provider install`: a machine gets a daemon that starts with it.
+//! `yard agent|coordinator|provider|portal install`: installs a daemon as a systemd service, on
+//! this machine or, with `--root`, into the file tree of a machine image.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `plan` | what is done, as steps that are shown or carried out |
-//! | `unit` | the units of systemd |
-//! | `account` | the account of a coordinator, and what is handed to it |
-//! | `service`, `provider` | what all services have in common, and the provider service |
+//! | `plan` | the steps of an installation, which are printed or applied |
+//! | `unit` | the text of the systemd units |
+//! | `account` | the Unix account of a daemon, and the ownership of its files |
+//! | `service` | the steps that the provider and the portal share |
+//! | `provider`, `portal` | the installation of each of these services |
 //! | `metadata` | the firewall rule that protects the cloud identity of a provider's host |
-//! | `systemd` | the service manager |
-//! | `remove` | the way back |
+//! | `systemd` | calls of `systemctl` |
+//! | `remove` | the `uninstall` commands |
 
 pub(crate) mod account;
 mod metadata;
@@ -33,15 +35,15 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::output::{put, say};
 use yard_runtime::config::template;
 
-/// Where the program goes.
+/// The path at which the executable is installed.
 const PROGRAM: &str = "/usr/local/bin/yard";
-/// Where units of the machine's own lie.
+/// The directory of locally installed systemd units.
 const UNITS: &str = "/etc/systemd/system";
-/// Units that start with the machine.
+/// The subdirectory with links to the units that start at boot.
 const WANTED: &str = "multi-user.target.wants";
-/// What is told to the login manager.
+/// The drop-in configuration file for `systemd-logind`.
 const LOGIN: &str = "/etc/systemd/logind.conf.d/50-yard.conf";
-/// The account of a coordinator, unless another is named.
+/// The default Unix account of a coordinator.
 const USER: &str = "yard";
 
 /// A daemon that can be installed.
@@ -67,11 +69,12 @@ impl Daemon {
         Path::new(UNITS).join(format!("{}.service", self.unit()))
     }
 
+    /// The path of the symlink that enables the unit.
     fn link(self) -> PathBuf {
         Path::new(UNITS).join(WANTED).join(format!("{}.service", self.unit()))
     }
 
-    /// What makes the machine one that has something to run.
+    /// The command that gives the daemon its identity in a cluster, without which it cannot start.
     fn first(self) -> &'static str {
         match self {
             Daemon::Agent => "yard agent join HOST:PORT -",
@@ -82,14 +85,22 @@ impl Daemon {
     }
 }
 
-/// A setting for an image is read where it will be.
-fn settings_in(root: &Path, named: Option<&PathBuf>, usual: &str) -> (PathBuf, PathBuf) {
-    let there = named.map_or(Path::new(usual), PathBuf::as_path).to_path_buf();
-    let here = root.join(there.strip_prefix("/").unwrap_or(&there));
-    (there, here)
+/// The two paths of a file that is installed below a root directory. They differ for an image.
+struct InstallPaths {
+    /// The path on the machine that will run the daemon.
+    target: PathBuf,
+    /// The path at which this process accesses the file.
+    local: PathBuf,
 }
 
-/// Only root writes to the places of the system; an image may be anybody's.
+/// The paths of `explicit_path`, or else of `default_path`, in an installation below `root`.
+fn settings_in(root: &Path, explicit_path: Option<&PathBuf>, default_path: &str) -> InstallPaths {
+    let target = explicit_path.map_or(Path::new(default_path), PathBuf::as_path).to_path_buf();
+    let local = root.join(target.strip_prefix("/").unwrap_or(&target));
+    InstallPaths { target, local }
+}
+
+/// Requires root privileges to change this machine. Any user may install into an image.
 fn check_root(root: &Path) -> Result<(), Failure> {
     if root != Path::new("/") || rustix::process::geteuid().is_root() {
         Ok(())
@@ -104,124 +115,132 @@ fn check_root(root: &Path) -> Result<(), Failure> {
 
 /// Installs an agent.
 pub(crate) fn agent(args: &InstallArgs) -> Result<u8, Failure> {
-    let (settings, here) = settings_in(&args.root, args.config.as_ref(), agent::SETTINGS);
-    let options = agent::options_at(&here)?;
+    let InstallPaths { target: config_path, local: local_config_path } =
+        settings_in(&args.root, args.config.as_ref(), agent::SETTINGS);
+    let options = agent::options_at(&local_config_path)?;
     let program = Path::new(PROGRAM);
-    let words =
-        UnitPaths { program, settings: &settings, directory: &options.directory, keys: None };
-    let head = "Agent configuration. Each setting is shown with its default. To change one, \
+    let paths =
+        UnitPaths { program, settings: &config_path, directory: &options.directory, keys: None };
+    let header = "Agent configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-agent";
-    let text = template(head, &yard_agent::service::Options::settings(), &[]);
+    let text = template(header, &yard_agent::service::Options::settings(), &[]);
     let steps = vec![
         Step::Program(program.into()),
-        Step::File { path: settings.clone(), text, keeps: true },
+        Step::File { path: config_path.clone(), text, keeps: true },
         Step::Directory { path: options.directory.clone(), mode: 0o711 },
         Step::File { path: LOGIN.into(), text: unit::LOGIN.into(), keeps: true },
-        Step::File { path: Daemon::Agent.unit_file(), text: unit::agent(words), keeps: false },
+        Step::File { path: Daemon::Agent.unit_file(), text: unit::agent(paths), keeps: false },
         link(Daemon::Agent),
     ];
-    let is_member = yard_agent::join::joined(&options.directory).is_ok_and(|node| node.is_some());
-    install(args, Daemon::Agent, words, steps, is_member)
+    let has_joined = yard_agent::join::joined(&options.directory).is_ok_and(|node| node.is_some());
+    install(args, Daemon::Agent, paths, steps, has_joined)
 }
 
 /// Installs a coordinator.
 pub(crate) fn coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, Failure> {
-    let (settings, here) = settings_in(&args.root, args.config.as_ref(), coordinator::SETTINGS);
-    let is_new = !here.exists();
-    let options = coordinator::options_at(&here)?;
+    let InstallPaths { target: config_path, local: local_config_path } =
+        settings_in(&args.root, args.config.as_ref(), coordinator::SETTINGS);
+    let is_new_config = !local_config_path.exists();
+    let options = coordinator::options_at(&local_config_path)?;
     let user = match (user, &options.user) {
-        (Some(named), Some(set)) if named != set => {
-            let message =
-                format!("--user conflicts with {}, which sets user = {set:?}", settings.display());
+        (Some(flag_user), Some(configured_user)) if flag_user != configured_user => {
+            let message = format!(
+                "--user conflicts with {}, which sets user = {configured_user:?}",
+                config_path.display()
+            );
             return Err(Failure::usage(message, "omit --user, or change the setting in that file"));
         }
-        (named, set) => named.or(set.as_deref()).unwrap_or(USER).to_string(),
+        (flag_user, configured_user) => {
+            flag_user.or(configured_user.as_deref()).unwrap_or(USER).to_string()
+        }
     };
     account::check_name(&user)?;
     let program = Path::new(PROGRAM);
     let directory = &options.folder;
     let keys = Some(options.keys.as_path());
-    let words = UnitPaths { program, settings: &settings, directory, keys };
-    let head = "Coordinator configuration. Each setting is shown with its default. To change one, \
-         uncomment it and run: systemctl restart yard-coordinator";
-    let given = [("user", user.as_str())];
-    let text = template(head, &yard_coordinator::Options::settings(), &given);
-    let above = options.folder.parent().unwrap_or(Path::new("/")).to_path_buf();
-    let unit = unit::coordinator(words, &user, options.listen.port());
+    let paths = UnitPaths { program, settings: &config_path, directory, keys };
+    let header = "Coordinator configuration. Each setting is shown with its default. To change \
+                  one, uncomment it and run: systemctl restart yard-coordinator";
+    let overrides = [("user", user.as_str())];
+    let text = template(header, &yard_coordinator::Options::settings(), &overrides);
+    let parent_dir = options.folder.parent().unwrap_or(Path::new("/")).to_path_buf();
+    let unit = unit::coordinator(paths, &user, options.listen.port());
     let steps = vec![
         Step::Account { name: user.clone(), home: options.folder.clone() },
         Step::Program(program.into()),
-        Step::File { path: settings.clone(), text, keeps: true },
-        Step::Directory { path: above, mode: 0o755 },
+        Step::File { path: config_path.clone(), text, keeps: true },
+        Step::Directory { path: parent_dir, mode: 0o755 },
         Step::Owner { path: options.folder.clone(), name: user.clone() },
         Step::Directory { path: options.keys.clone(), mode: 0o700 },
         Step::Owner { path: options.keys.clone(), name: user.clone() },
         Step::File { path: Daemon::Coordinator.unit_file(), text: unit, keeps: false },
         link(Daemon::Coordinator),
     ];
-    let is_member = options.folder.join("data").exists();
-    let code = install(args, Daemon::Coordinator, words, steps, is_member)?;
-    if !is_new && options.user.is_none() {
-        let settings = settings.display();
+    let has_joined = options.folder.join("data").exists();
+    let exit_code = install(args, Daemon::Coordinator, paths, steps, has_joined)?;
+    if !is_new_config && options.user.is_none() {
+        let config_path = config_path.display();
         say(&format!(
-            "note: add user = {user:?} to {settings}, so that this account owns the files \
+            "note: add user = {user:?} to {config_path}, so that this account owns the files \
              that root creates"
         ));
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
+/// The step that enables a daemon's unit, so that it starts at boot.
 fn link(daemon: Daemon) -> Step {
     Step::Link { path: daemon.link(), to: daemon.unit_file() }
 }
 
-/// Shows or carries out the steps. Returns whether they changed this machine; none: they were only
-/// shown, or are for an image.
+/// Applies the steps, or only prints them in a dry run. Returns whether they changed this machine;
+/// `None` for a dry run or an image.
 fn carry_out(
     args: &InstallArgs,
-    words: UnitPaths<'_>,
+    paths: UnitPaths<'_>,
     steps: Vec<Step>,
 ) -> Result<Option<bool>, Failure> {
-    unit::check_path(words.settings)?;
-    unit::check_path(words.directory)?;
-    words.keys.map_or(Ok(()), unit::check_path)?;
+    unit::check_path(paths.settings)?;
+    unit::check_path(paths.directory)?;
+    paths.keys.map_or(Ok(()), unit::check_path)?;
     let plan = Plan { root: args.root.clone(), steps };
     if args.dry_run {
         put(&plan.show())?;
         return Ok(None);
     }
     check_root(&args.root)?;
-    let here = args.root == Path::new("/");
-    if here {
+    let is_this_machine = args.root == Path::new("/");
+    if is_this_machine {
         systemd::check()?;
     }
     let has_changed = plan.carry_out()?.contains(&StepOutcome::Changed);
-    if here && has_changed {
+    if is_this_machine && has_changed {
         systemd::ask(&["daemon-reload"])?;
     }
-    Ok(here.then_some(has_changed))
+    Ok(is_this_machine.then_some(has_changed))
 }
 
-/// Shows or carries out the steps, and starts the daemon if that was asked for.
+/// Applies the steps. Then starts the daemon if `--start` is given, or prints the next command.
+/// `has_joined` is whether the daemon has the credentials that it needs to start.
 fn install(
     args: &InstallArgs,
     daemon: Daemon,
-    words: UnitPaths<'_>,
+    paths: UnitPaths<'_>,
     steps: Vec<Step>,
-    is_member: bool,
+    has_joined: bool,
 ) -> Result<u8, Failure> {
-    let Some(has_changed) = carry_out(args, words, steps)? else { return Ok(0) };
+    let Some(has_changed) = carry_out(args, paths, steps)? else { return Ok(0) };
     let unit = daemon.unit();
-    if !is_member {
+    if !has_joined {
         say(&format!("next: {}; then systemctl start {unit}", daemon.first()));
         return Ok(0);
     }
-    let runs = systemd::is_active(unit);
-    match (args.start, runs) {
+    let is_running = systemd::is_active(unit);
+    match (args.start, is_running) {
         (true, true) if !has_changed => say(&format!("{unit} is running")),
         (true, _) => {
             systemd::ask(&["restart", unit])?;
-            say(&format!("{unit} is {}", if runs { "restarted" } else { "started" }));
+            say(&format!("{unit} is {}", if is_running { "restarted" } else { "started" }));
         }
         (false, true) => say(&format!("next: systemctl restart {unit}, to apply any changes")),
         (false, false) => say(&format!("next: systemctl start {unit}")),
@@ -243,23 +262,23 @@ mod tests {
         fs::read_to_string(root.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
-    /// Every file below, with its bytes.
+    /// The path and contents of every regular file below `root`, sorted by path.
     fn all(root: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-        let mut found = Vec::new();
-        let mut left = vec![root.to_path_buf()];
-        while let Some(at) = left.pop() {
-            for entry in fs::read_dir(at).unwrap().flatten() {
+        let mut files = Vec::new();
+        let mut pending_directories = vec![root.to_path_buf()];
+        while let Some(directory) = pending_directories.pop() {
+            for entry in fs::read_dir(directory).unwrap().flatten() {
                 match entry.file_type().unwrap() {
-                    kind if kind.is_dir() => left.push(entry.path()),
-                    kind if kind.is_file() => {
-                        found.push((entry.path(), fs::read(entry.path()).unwrap()));
+                    file_type if file_type.is_dir() => pending_directories.push(entry.path()),
+                    file_type if file_type.is_file() => {
+                        files.push((entry.path(), fs::read(entry.path()).unwrap()));
                     }
                     _ => {}
                 }
             }
         }
-        found.sort();
-        found
+        files.sort();
+        files
     }
 
     #[test]
@@ -276,9 +295,9 @@ mod tests {
         assert_eq!((mode("usr/local/bin/yard"), mode("var/lib/yard/agent")), (0o755, 0o711));
         assert_eq!(mode("etc/yard/agent.toml"), 0o644);
         assert!(read(root, "etc/yard/agent.toml").contains("\n#maintenance_ms = 120000\n"));
-        let before = all(root);
+        let files_before = all(root);
         agent(&args(root)).unwrap();
-        assert_eq!(all(root), before);
+        assert_eq!(all(root), files_before);
     }
 
     #[test]
@@ -286,27 +305,27 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         agent(&args(root)).unwrap();
-        let settings = root.join("etc/yard/agent.toml");
+        let config_path = root.join("etc/yard/agent.toml");
         let text = read(root, "etc/yard/agent.toml");
         let text =
             text.replace("#directory = \"/var/lib/yard/agent\"", "directory = \"/srv/yard\"");
-        fs::write(&settings, &text).unwrap();
+        fs::write(&config_path, &text).unwrap();
         fs::write(root.join("etc/systemd/system/yard-agent.service"), "old").unwrap();
         agent(&args(root)).unwrap();
         assert_eq!(read(root, "etc/yard/agent.toml"), text);
         let unit = read(root, "etc/systemd/system/yard-agent.service");
         assert!(unit.contains("ConditionPathExists=/srv/yard/identity/node"), "{unit}");
-        fs::write(&settings, "directory = \"/srv/a b\"\n").unwrap();
-        let refused = agent(&args(root)).unwrap_err();
-        assert!(refused.message.contains("in a systemd unit"), "{refused:?}");
+        fs::write(&config_path, "directory = \"/srv/a b\"\n").unwrap();
+        let failure = agent(&args(root)).unwrap_err();
+        assert!(failure.message.contains("in a systemd unit"), "{failure:?}");
     }
 
     #[test]
     fn a_dry_run_writes_nothing() {
         let root = tempfile::tempdir().unwrap();
-        let dry = InstallArgs { dry_run: true, ..args(root.path()) };
-        agent(&dry).unwrap();
-        coordinator(&dry, None).unwrap();
+        let dry_run_args = InstallArgs { dry_run: true, ..args(root.path()) };
+        agent(&dry_run_args).unwrap();
+        coordinator(&dry_run_args, None).unwrap();
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
     }
 
@@ -315,14 +334,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         fs::create_dir_all(root.join("etc/yard")).unwrap();
-        // Both are there already: none is to be made.
+        // Both accounts already exist, so `useradd` is not run.
         fs::write(root.join("etc/passwd"), "yard:x:998:997::/:/\nother:x:1:1::/:/\n").unwrap();
         coordinator(&args(root), None).unwrap();
         let unit = read(root, "etc/systemd/system/yard-coordinator.service");
         assert!(unit.contains("\nUser=yard\n"), "{unit}");
         assert!(read(root, "etc/yard/coordinator.toml").contains("\nuser = \"yard\"\n"));
-        let refused = coordinator(&args(root), Some("other")).unwrap_err();
-        assert!(refused.message.contains("sets user = \"yard\""), "{refused:?}");
+        let failure = coordinator(&args(root), Some("other")).unwrap_err();
+        assert!(failure.message.contains("sets user = \"yard\""), "{failure:?}");
         assert!(coordinator(&args(root), Some("invalid account name")).is_err());
     }
 
@@ -332,12 +351,12 @@ mod tests {
         let path = root.path().join("x.toml");
         let settings = yard_agent::service::Options::settings();
         fs::write(&path, template("x", &settings, &[])).unwrap();
-        let found = yard_agent::service::Options::read(&path, "p".into()).unwrap();
-        let bare = yard_agent::service::Options::new("/var/lib/yard/agent".into(), "p".into());
-        assert_eq!(found, bare);
+        let agent_options = yard_agent::service::Options::read(&path, "p".into()).unwrap();
+        let defaults = yard_agent::service::Options::new("/var/lib/yard/agent".into(), "p".into());
+        assert_eq!(agent_options, defaults);
         let settings = yard_coordinator::Options::settings();
         fs::write(&path, template("x", &settings, &[("user", "yard")])).unwrap();
-        let found = yard_coordinator::Options::read(&path).unwrap();
-        assert_eq!(found.user.as_deref(), Some("yard"));
+        let coordinator_options = yard_coordinator::Options::read(&path).unwrap();
+        assert_eq!(coordinator_options.user.as_deref(), Some("yard"));
     }
 }

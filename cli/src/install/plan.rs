@@ -1,7 +1,7 @@
-//! What an installation does to a machine, as a list of steps: shown, or carried out.
+//! An installation as a list of steps, which are printed for a dry run, or applied.
 //!
-//! **Invariants.** A step that was carried out before changes nothing. A file that people edit is
-//! written once, and later only gains a setting that it lacks. A file is whole or not there.
+//! **Invariants.** Steps are idempotent. A file that users edit is written once, and later only
+//! gains a setting that it lacks. Files are written atomically.
 
 use super::account;
 use std::fmt::Write as _;
@@ -14,85 +14,85 @@ use yard_cli::output::say;
 use yard_runtime::files;
 use zeroize::Zeroizing;
 
-/// The mode of what everybody may run.
+/// The mode of the installed executable.
 const RUN: u32 = 0o755;
-/// Bytes that are compared or copied at a time.
+/// The number of bytes that are compared at a time.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// One step. Paths are those of the machine that it is for.
+/// One step of an installation. Its paths are those on the target machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// A system account for a daemon.
+    /// Creates a system account for a daemon.
     Account {
-        /// Its name.
+        /// The account's name.
         name: String,
-        /// Its home directory, which is not made.
+        /// The account's home directory, which this step does not create.
         home: PathBuf,
     },
-    /// A directory.
+    /// Creates a directory.
     Directory {
-        /// Where.
+        /// The directory's path.
         path: PathBuf,
-        /// Its mode.
+        /// The permission bits. An existing directory keeps its own.
         mode: u32,
     },
-    /// A directory that is there is the account's, with all that is in it.
+    /// Changes the owner of a directory and its contents, if it exists.
     Owner {
-        /// Where.
+        /// The directory's path.
         path: PathBuf,
-        /// The account.
+        /// The name of the new owner's account.
         name: String,
     },
-    /// This program.
+    /// Copies the running executable to this path.
     Program(PathBuf),
-    /// A file.
+    /// Writes a file.
     File {
-        /// Where.
+        /// The file's path.
         path: PathBuf,
-        /// What is in it.
+        /// The file's contents.
         text: String,
-        /// Whether one that is there stays as it is.
+        /// Whether an existing file is kept instead of overwritten.
         keeps: bool,
     },
-    /// A setting that is added to an existing file, which keeps its owner and mode.
+    /// Adds a setting to an existing file, which keeps its owner and mode.
     Setting {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// The setting, as it is shown.
+        /// The added line, for display only.
         line: String,
         /// The whole new text of the file.
         text: String,
     },
-    /// A private file in a directory of an account. Its text is never shown.
+    /// Writes a file that only one account can read. Its text is never printed.
     Secret {
-        /// Where.
+        /// The file's path, in a directory of that account.
         path: PathBuf,
-        /// What is in it.
+        /// The file's contents.
         text: Zeroizing<String>,
-        /// The account.
+        /// The account's name.
         owner: String,
     },
-    /// A link, for what starts with the machine.
+    /// Creates a symlink, such as the one that enables a unit.
     Link {
-        /// Where.
+        /// The symlink's path.
         path: PathBuf,
-        /// Where it leads.
+        /// The symlink's target.
         to: PathBuf,
     },
 }
 
-/// What came of a step.
+/// The effect of applying a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepOutcome {
-    /// It is as it was.
+    /// No change was needed.
     Same,
-    /// It was not there, or is another now.
+    /// The object was created or modified.
     Changed,
-    /// It differs, and stays: somebody may have edited it.
+    /// The file differs, but was not overwritten, because a user may have edited it.
     Kept,
 }
 
-/// Steps for the machine whose files lie below `root`.
+/// The steps of an installation below `root`, which is `/` or the root of a machine image.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) root: PathBuf,
@@ -100,16 +100,16 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Where a path of that machine is on this one.
+    /// Converts a path on the target machine to the path at which this process accesses it.
     pub(super) fn at(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// All that would be done, with every file.
+    /// Describes all steps for a dry run, with the contents of the files that would be written.
     pub(super) fn show(&self) -> String {
         let mut text = String::new();
         for step in &self.steps {
-            // A string takes everything, so writing cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = match step {
                 Step::Account { name, home } => {
                     writeln!(text, "system account {name}, with home {}", home.display())
@@ -129,28 +129,28 @@ impl Plan {
                 Step::Setting { path, line, .. } => {
                     writeln!(text, "file {}: already exists, and gets {line}", path.display())
                 }
-                Step::Link { path, to } => {
-                    writeln!(text, "link {} to {}", path.display(), to.display())
+                Step::Link { path, to: target } => {
+                    writeln!(text, "link {} to {}", path.display(), target.display())
                 }
-                Step::File { path, text: inner, keeps } => {
-                    let there = *keeps && self.at(path).exists();
-                    let stays = if there { ": already exists, and is kept" } else { "" };
-                    let _ = writeln!(text, "file {}{stays}", path.display());
-                    let shown = if there { "" } else { inner.as_str() };
-                    shown.lines().try_for_each(|line| writeln!(text, "    {line}"))
+                Step::File { path, text: contents, keeps: keep_existing } => {
+                    let is_kept = *keep_existing && self.at(path).exists();
+                    let suffix = if is_kept { ": already exists, and is kept" } else { "" };
+                    let _ = writeln!(text, "file {}{suffix}", path.display());
+                    let shown_contents = if is_kept { "" } else { contents.as_str() };
+                    shown_contents.lines().try_for_each(|line| writeln!(text, "    {line}"))
                 }
             };
         }
         text
     }
 
-    /// Carries all steps out, and says what each did. Returns what came of them.
+    /// Applies all steps, and prints and returns the outcome of each.
     pub(super) fn carry_out(&self) -> Result<Vec<StepOutcome>, Failure> {
         self.steps.iter().map(|step| self.step(step)).collect()
     }
 
     fn step(&self, step: &Step) -> Result<StepOutcome, Failure> {
-        let (came, what) = match step {
+        let (outcome, description) = match step {
             Step::Account { name, home } => {
                 (account::make(&self.root, name, home)?, format!("account {name}"))
             }
@@ -161,8 +161,8 @@ impl Plan {
                 (self.give(path, name)?, format!("owner of {}", path.display()))
             }
             Step::Program(path) => (program(&self.at(path))?, path.display().to_string()),
-            Step::File { path, text, keeps } => {
-                (file(&self.at(path), text, *keeps)?, path.display().to_string())
+            Step::File { path, text, keeps: keep_existing } => {
+                (file(&self.at(path), text, *keep_existing)?, path.display().to_string())
             }
             Step::Secret { path, text, owner } => {
                 (secret(&self.at(path), text, owner)?, path.display().to_string())
@@ -170,159 +170,167 @@ impl Plan {
             Step::Setting { path, line, text } => {
                 (rewrite(&self.at(path), text)?, format!("{}: {line}", path.display()))
             }
-            Step::Link { path, to } => (link(&self.at(path), to)?, path.display().to_string()),
+            Step::Link { path, to: target } => {
+                (link(&self.at(path), target)?, path.display().to_string())
+            }
         };
-        say(&match came {
-            StepOutcome::Same => format!("  unchanged  {what}"),
-            StepOutcome::Changed => format!("  done       {what}"),
-            StepOutcome::Kept => format!("  kept       {what}, which may have local edits"),
+        say(&match outcome {
+            StepOutcome::Same => format!("  unchanged  {description}"),
+            StepOutcome::Changed => format!("  done       {description}"),
+            StepOutcome::Kept => format!("  kept       {description}, which may have local edits"),
         });
-        Ok(came)
+        Ok(outcome)
     }
-}
 
-impl Plan {
-    /// Gives a directory of this machine to an account; an image has none yet.
+    /// Makes the account `name` the owner of a directory. Skipped for an image, whose accounts
+    /// cannot be looked up on this machine.
     fn give(&self, path: &Path, name: &str) -> Result<StepOutcome, Failure> {
         if self.root != Path::new("/") || !path.exists() {
             return Ok(StepOutcome::Same);
         }
         let Some(account) = account::find(name)? else { return Ok(StepOutcome::Same) };
-        let own = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?.uid();
-        if own == account.uid {
+        let owner_uid = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?.uid();
+        if owner_uid == account.uid {
             return Ok(StepOutcome::Same);
         }
-        let given = account::hand_over(path, account);
-        given.map_err(|error| failed("change the owner of", path, &error))?;
+        let result = account::hand_over(path, account);
+        result.map_err(|error| failed("change the owner of", path, &error))?;
         Ok(StepOutcome::Changed)
     }
 }
 
-fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
+fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
     let hint = match error.kind() {
         io::ErrorKind::PermissionDenied => "run the command as root",
         _ => "",
     };
-    Failure::local(&io::Error::other(format!("cannot {what} {}: {error}", path.display())), hint)
+    Failure::local(&io::Error::other(format!("cannot {action} {}: {error}", path.display())), hint)
 }
 
 fn directory(path: &Path, mode: u32) -> Result<StepOutcome, Failure> {
     if path.is_dir() {
-        // Whoever made it may have had a reason for its mode.
+        // Keep the mode of an existing directory: an administrator may have chosen it.
         return Ok(StepOutcome::Same);
     }
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
     }
-    let made = fs::DirBuilder::new().mode(mode).create(path);
-    made.map_err(|error| failed("create", path, &error))?;
-    // The umask may have taken bits away that were asked for.
-    let set = fs::set_permissions(path, fs::Permissions::from_mode(mode));
-    set.map_err(|error| failed("set the mode of", path, &error))?;
+    fs::DirBuilder::new()
+        .mode(mode)
+        .create(path)
+        .map_err(|error| failed("create", path, &error))?;
+    // The umask may have cleared some of the requested bits.
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+        .map_err(|error| failed("set the mode of", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 
-fn file(path: &Path, text: &str, keeps: bool) -> Result<StepOutcome, Failure> {
+fn file(path: &Path, text: &str, keep_existing: bool) -> Result<StepOutcome, Failure> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
     }
     match fs::read(path) {
-        Ok(found) if found == text.as_bytes() => return Ok(StepOutcome::Same),
-        Ok(_) if keeps => return Ok(StepOutcome::Kept),
+        Ok(existing) if existing == text.as_bytes() => return Ok(StepOutcome::Same),
+        Ok(_) if keep_existing => return Ok(StepOutcome::Kept),
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed("read", path, &error)),
     }
-    let written = files::write_durably(path, text.as_bytes(), files::PUBLIC);
-    written.map_err(|error| Failure::local(&error, ""))?;
+    let result = files::write_durably(path, text.as_bytes(), files::PUBLIC);
+    result.map_err(|error| Failure::local(&error, ""))?;
     Ok(StepOutcome::Changed)
 }
 
+/// Replaces the contents of an existing file, and keeps its owner and mode. Follows symlinks.
 fn rewrite(path: &Path, text: &str) -> Result<StepOutcome, Failure> {
     let path = &fs::canonicalize(path).map_err(|error| failed("inspect", path, &error))?;
-    let old = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?;
-    let written = files::write_durably(path, text.as_bytes(), old.mode() & 0o777);
-    written.map_err(|error| Failure::local(&error, ""))?;
-    let owned = std::os::unix::fs::chown(path, Some(old.uid()), Some(old.gid()));
-    owned.map_err(|error| failed("keep the owner of", path, &error))?;
+    let metadata = fs::metadata(path).map_err(|error| failed("inspect", path, &error))?;
+    let write_result = files::write_durably(path, text.as_bytes(), metadata.mode() & 0o777);
+    write_result.map_err(|error| Failure::local(&error, ""))?;
+    let chown_result = std::os::unix::fs::chown(path, Some(metadata.uid()), Some(metadata.gid()));
+    chown_result.map_err(|error| failed("keep the owner of", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 
 fn secret(path: &Path, text: &str, owner: &str) -> Result<StepOutcome, Failure> {
-    let written = files::write_durably(path, text.as_bytes(), files::PRIVATE);
-    written.map_err(|error| Failure::local(&error, ""))?;
+    let write_result = files::write_durably(path, text.as_bytes(), files::PRIVATE);
+    write_result.map_err(|error| Failure::local(&error, ""))?;
     if let (Some(directory), Some(owner)) = (path.parent(), account::find(owner)?) {
-        let given = account::hand_over_files(directory, owner);
-        given.map_err(|error| failed("change the owner of", path, &error))?;
+        let chown_result = account::hand_over_files(directory, owner);
+        chown_result.map_err(|error| failed("change the owner of", path, &error))?;
     }
     Ok(StepOutcome::Changed)
 }
 
-fn link(path: &Path, to: &Path) -> Result<StepOutcome, Failure> {
-    if fs::read_link(path).is_ok_and(|found| found == to) {
+fn link(path: &Path, target: &Path) -> Result<StepOutcome, Failure> {
+    if fs::read_link(path).is_ok_and(|existing_target| existing_target == target) {
         return Ok(StepOutcome::Same);
     }
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
     }
-    std::os::unix::fs::symlink(to, path).map_err(|error| failed("create", path, &error))?;
+    std::os::unix::fs::symlink(target, path).map_err(|error| failed("create", path, &error))?;
     Ok(StepOutcome::Changed)
 }
 
-/// Puts the program that runs in its place. It is renamed into it, so that a process that runs the
-/// one before goes on with that.
+/// Installs the running executable at `path`. The copy is renamed into place, so that processes
+/// that run the previous version are not affected.
 fn program(path: &Path) -> Result<StepOutcome, Failure> {
-    // The file of this process, even if another has taken its name since.
-    let own = Path::new("/proc/self/exe");
-    let source = File::open(own).map_err(|error| failed("read", own, &error))?;
+    // This link opens the running executable even if its path has been replaced since.
+    let self_exe = Path::new("/proc/self/exe");
+    let source = File::open(self_exe).map_err(|error| failed("read", self_exe, &error))?;
     if is_same(&source, path).map_err(|error| failed("read", path, &error))? {
         return Ok(StepOutcome::Same);
     }
     let parent = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(parent).map_err(|error| failed("create", parent, &error))?;
-    let beside = parent.join(format!(".yard.{}", std::process::id()));
-    let placed = copy(&source, &beside).and_then(|()| fs::rename(&beside, path));
-    if let Err(error) = placed {
-        // Nothing is left of what failed.
-        let _ = fs::remove_file(&beside);
+    let temp_path = parent.join(format!(".yard.{}", std::process::id()));
+    let result = copy(&source, &temp_path).and_then(|()| fs::rename(&temp_path, path));
+    if let Err(error) = result {
+        // Remove the partial copy.
+        let _ = fs::remove_file(&temp_path);
         return Err(failed("write", path, &error));
     }
     files::flush_folder(parent).map_err(|error| Failure::local(&error, ""))?;
     Ok(StepOutcome::Changed)
 }
 
-/// Whether a file has the bytes of another.
+/// Whether the file at `path` has the same contents as `source`, which must be the running
+/// executable.
 fn is_same(source: &File, path: &Path) -> io::Result<bool> {
-    let mut found = match File::open(path) {
-        Ok(found) => found,
+    let mut installed = match File::open(path) {
+        Ok(installed) => installed,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(error),
     };
-    let a = source.metadata()?;
-    let b = found.metadata()?;
-    if (a.dev(), a.ino()) == (b.dev(), b.ino()) {
+    let source_metadata = source.metadata()?;
+    let installed_metadata = installed.metadata()?;
+    if (source_metadata.dev(), source_metadata.ino())
+        == (installed_metadata.dev(), installed_metadata.ino())
+    {
         return Ok(true);
     }
-    if a.len() != b.len() {
+    if source_metadata.len() != installed_metadata.len() {
         return Ok(false);
     }
+    // Open it again, so that the read position of `source` stays at the start for the copy.
     let mut source = File::open("/proc/self/exe")?;
-    let mut left = vec![0; PIECE_BYTES];
-    let mut right = vec![0; PIECE_BYTES];
+    let mut source_chunk = vec![0; PIECE_BYTES];
+    let mut installed_chunk = vec![0; PIECE_BYTES];
     loop {
-        let count = source.read(&mut left)?;
-        if count == 0 {
+        let read_len = source.read(&mut source_chunk)?;
+        if read_len == 0 {
             return Ok(true);
         }
-        found.read_exact(&mut right[..count])?;
-        if left[..count] != right[..count] {
+        installed.read_exact(&mut installed_chunk[..read_len])?;
+        if source_chunk[..read_len] != installed_chunk[..read_len] {
             return Ok(false);
         }
     }
 }
 
-fn copy(mut source: &File, to: &Path) -> io::Result<()> {
-    let mut target = File::create(to)?;
+fn copy(mut source: &File, target_path: &Path) -> io::Result<()> {
+    let mut target = File::create(target_path)?;
     io::copy(&mut source, &mut target)?;
     target.set_permissions(fs::Permissions::from_mode(RUN))?;
     target.sync_all()

@@ -1,7 +1,7 @@
 //! `yard provider install`, `yard provider uninstall`.
 
 use super::service::{self, Service};
-use super::{Daemon, check_root, metadata, remove, settings_in};
+use super::{Daemon, InstallPaths, check_root, metadata, remove, settings_in};
 use crate::daemon::provider::{SETTINGS, read};
 use std::path::{Path, PathBuf};
 use yard_cli::args::{ProviderInstallArgs, UninstallArgs};
@@ -13,68 +13,72 @@ use yard_runtime::config::template;
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
     let install = &args.service.install;
-    let (settings, here) = settings_in(&install.root, install.config.as_ref(), SETTINGS);
-    let (template, config) = if here.exists() {
-        let config = read(&here)?;
+    let InstallPaths { target: config_path, local: local_config_path } =
+        settings_in(&install.root, install.config.as_ref(), SETTINGS);
+    let (new_config_text, config) = if local_config_path.exists() {
+        let config = read(&local_config_path)?;
         if args.driver.as_ref().is_some_and(|driver| driver != config.driver) {
-            let message = format!("--driver conflicts with {}", settings.display());
+            let message = format!("--driver conflicts with {}", config_path.display());
             return Err(Failure::usage(message, "omit --driver, or change that file"));
         }
         (None, Some(config))
     } else {
         let text = new_configuration(args)?;
-        // The template lacks the values of a driver's required settings.
+        // Parsing fails if the driver has required settings, which the template leaves unset.
         let config = Config::parse(&text, SETTINGS).ok();
         (Some(text), config)
     };
-    let host = config.as_ref().and_then(|config| config.settings.metadata_host());
+    let metadata_host = config.as_ref().and_then(|config| config.settings.metadata_host());
     let is_restricted = args.restrict_metadata || metadata::is_installed(&install.root);
-    let mut restriction = Vec::new();
+    let mut firewall_steps = Vec::new();
     if is_restricted {
         let user = service::user(&args.service, Daemon::Provider)?;
-        restriction = metadata::steps(install, host, &user)?;
-    } else if host.is_some() {
+        firewall_steps = metadata::steps(install, metadata_host, &user)?;
+    } else if metadata_host.is_some() {
         say(metadata::WARNING);
     }
     let service = Service {
         daemon: Daemon::Provider,
-        settings,
-        template,
+        settings: config_path,
+        template: new_config_text,
         coordinators: config.as_ref().map_or(Vec::new(), |config| config.coordinators.clone()),
         is_configured: config.is_some(),
         runs_machines: config.as_ref().is_some_and(|config| config.settings.runs_machines_here()),
         directory: config.map_or(DIRECTORY.into(), |config| config.directory),
     };
-    let code = service::install(&args.service, service, restriction)?;
+    let exit_code = service::install(&args.service, service, firewall_steps)?;
     if is_restricted {
         metadata::activate(install)?;
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
+/// The text of a new configuration file for the driver that `--driver` names.
 fn new_configuration(args: &ProviderInstallArgs) -> Result<String, Failure> {
-    let names: Vec<&str> = drivers().collect();
-    let Some(driver) = args.driver.as_deref().filter(|driver| names.contains(driver)) else {
+    let driver_names: Vec<&str> = drivers().collect();
+    let Some(driver) = args.driver.as_deref().filter(|driver| driver_names.contains(driver)) else {
         let message = match &args.driver {
             Some(driver) => format!("there is no driver {driver:?}"),
             None => "a new configuration needs a driver".into(),
         };
-        return Err(Failure::usage(message, format!("pass --driver {}", names.join("|"))));
+        return Err(Failure::usage(message, format!("pass --driver {}", driver_names.join("|"))));
     };
-    let head = "Provider configuration. Each setting is shown with its default. To change one, \
+    let header = "Provider configuration. Each setting is shown with its default. To change one, \
          uncomment it and run: systemctl restart yard-provider";
-    Ok(template(head, &Config::settings(driver), &[("driver", driver)]))
+    Ok(template(header, &Config::settings(driver), &[("driver", driver)]))
 }
 
 /// Removes the provider service from this machine.
 pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     check_root(Path::new("/"))?;
-    let (settings, _) = settings_in(Path::new("/"), args.config.as_ref(), SETTINGS);
-    let directory = directory_of(&settings)?;
-    let machines = yard_provider::host::count(&directory);
-    let machines = machines.map_err(|error| Failure::new(exit::REFUSED, error.message, ""))?;
-    if machines > 0 {
-        let message = format!("cannot uninstall the provider: this host has {machines} machines");
+    let config_path = settings_in(Path::new("/"), args.config.as_ref(), SETTINGS).target;
+    let directory = directory_of(&config_path)?;
+    let machine_count = yard_provider::host::count(&directory);
+    let machine_count =
+        machine_count.map_err(|error| Failure::new(exit::REFUSED, error.message, ""))?;
+    if machine_count > 0 {
+        let message =
+            format!("cannot uninstall the provider: this host has {machine_count} machines");
         let hint = format!(
             "run `yard pool scale POOL 0 --wait` for their pools; if the cluster no longer exists, \
              kill their processes and remove {}",
@@ -85,21 +89,22 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     if metadata::is_installed(Path::new("/")) {
         say(metadata::KEPT);
     }
-    let note = "unless another instance runs, its pools can no longer create or delete VMs";
-    remove::uninstall_service(args, Daemon::Provider, &settings, &directory, note)
+    let consequence = "unless another instance runs, its pools can no longer create or delete VMs";
+    remove::uninstall_service(args, Daemon::Provider, &config_path, &directory, consequence)
 }
 
-/// The data directory of a configuration that may be missing or incomplete.
-fn directory_of(settings: &Path) -> Result<PathBuf, Failure> {
-    if !settings.exists() {
+/// The data directory according to a configuration file, which may be missing or incomplete.
+fn directory_of(config_path: &Path) -> Result<PathBuf, Failure> {
+    if !config_path.exists() {
         return Ok(DIRECTORY.into());
     }
-    let hint = format!("fix {}", settings.display());
-    let text = std::fs::read_to_string(settings).map_err(|error| Failure::local(&error, &hint))?;
+    let hint = format!("fix {}", config_path.display());
+    let text =
+        std::fs::read_to_string(config_path).map_err(|error| Failure::local(&error, &hint))?;
     let table: toml::Table = text.parse().map_err(|error| Failure::local(&error, &hint))?;
     if table.contains_key("directory") {
-        // `--purge` deletes it, so only a valid file may name it.
-        Ok(read(settings)?.directory)
+        // `--purge` deletes this directory, so trust the path only if the whole file is valid.
+        Ok(read(config_path)?.directory)
     } else {
         Ok(DIRECTORY.into())
     }
@@ -111,6 +116,7 @@ mod tests {
     use std::fs;
     use yard_cli::args::{InstallArgs, ServiceInstallArgs};
 
+    /// Installs a provider into an image at `root`, and returns the text of its unit.
     fn install(root: &Path, driver: Option<&str>) -> Result<String, Failure> {
         fs::create_dir_all(root.join("etc")).unwrap();
         fs::write(root.join("etc/passwd"), "yard-provider:x:998:997::/:/\n").unwrap();
@@ -128,17 +134,18 @@ mod tests {
     #[test]
     fn the_unit_fits_the_driver() {
         let root = tempfile::tempdir().unwrap();
-        let (root, settings) = (root.path(), root.path().join("etc/yard/provider.toml"));
+        let root = root.path();
+        let config_path = root.join("etc/yard/provider.toml");
         assert!(install(root, None).unwrap_err().hint.contains("local|command|qemu"));
         let unit = install(root, Some("qemu")).unwrap();
         assert!(unit.contains("\nKillMode=process\n") && unit.contains("\nUser=yard-provider\n"));
-        assert_eq!(read(&settings).unwrap().coordinators, ["head:7100"]);
+        assert_eq!(read(&config_path).unwrap().coordinators, ["head:7100"]);
         assert!(install(root, Some("command")).unwrap_err().message.contains("conflicts"));
 
-        fs::remove_file(&settings).unwrap();
+        fs::remove_file(&config_path).unwrap();
         let unit = install(root, Some("command")).unwrap();
         assert!(unit.contains("\nNoNewPrivileges=yes\n") && !unit.contains("KillMode"));
         assert!(install(root, None).unwrap_err().message.contains("add program ="));
-        assert_eq!(directory_of(&settings).unwrap(), Path::new(DIRECTORY));
+        assert_eq!(directory_of(&config_path).unwrap(), Path::new(DIRECTORY));
     }
 }

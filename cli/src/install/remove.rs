@@ -1,7 +1,7 @@
-//! The removal of an installed agent, coordinator or service.
+//! Uninstalls an agent, a coordinator or a service.
 //!
-//! **Invariants.** What runs on a node is not ended unless that is asked for in so many words. What
-//! cannot be made again (certificates, output of jobs, the log) goes only with `--purge`.
+//! **Invariants.** Running jobs are killed only with `--force`. Data that cannot be re-created
+//! (certificates, job logs and outputs, the Raft log) is deleted only with `--purge`.
 
 use super::{Daemon, check_root, settings_in, systemd};
 use crate::daemon::{agent, coordinator};
@@ -15,22 +15,22 @@ use yard_cli::output::say;
 /// Removes an agent from this machine.
 pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, Failure> {
     check_root(Path::new("/"))?;
-    let (settings, _) = settings_in(Path::new("/"), args.config.as_ref(), agent::SETTINGS);
-    let options = agent::options_at(&settings)?;
+    let config_path = settings_in(Path::new("/"), args.config.as_ref(), agent::SETTINGS).target;
+    let options = agent::options_at(&config_path)?;
     let directory = &options.directory;
-    let refuse = |count: usize| {
+    let busy_failure = |count: usize| {
         let message =
             format!("cannot uninstall the agent: {count} assignments are running on this node");
         let hint = "run yard node drain NAME --wait first, or kill them with --force";
         Failure::new(exit::REFUSED, message, hint)
     };
-    let running = living(directory)?;
-    if running > 0 && !force {
-        return Err(refuse(running));
+    let running_count = living(directory)?;
+    if running_count > 0 && !force {
+        return Err(busy_failure(running_count));
     }
     let node = yard_agent::join::joined(directory).ok().flatten();
-    let unit = Daemon::Agent.unit_file();
-    say(&format!("{} will be stopped and removed", unit.display()));
+    let unit_path = Daemon::Agent.unit_file();
+    say(&format!("{} will be stopped and removed", unit_path.display()));
     if let Some(node) = &node {
         let name = &node.name;
         let cluster = node.cluster;
@@ -40,44 +40,45 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
         ));
         say(&format!("remove the node first: yard node drain {name}; yard node rm {name}"));
     }
-    if running > 0 {
-        say(&format!("{running} running assignments will be killed"));
+    if running_count > 0 {
+        say(&format!("{running_count} running assignments will be killed"));
     }
-    tell_purge(args, &settings, directory, "the node's certificate, and job logs and outputs");
+    tell_purge(args, &config_path, directory, "the node's certificate, and job logs and outputs");
     confirm("Continue?", args.yes)?;
-    let ran = systemd::is_active(Daemon::Agent.unit());
+    let was_active = systemd::is_active(Daemon::Agent.unit());
     disable(Daemon::Agent)?;
-    // What was granted meanwhile has started before the agent ended.
-    let running = living(directory)?;
-    if running > 0 && !force {
-        if ran {
+    // Count again: an assignment may have started before the agent stopped.
+    let running_count = living(directory)?;
+    if running_count > 0 && !force {
+        if was_active {
             systemd::ask(&["enable", "--now", Daemon::Agent.unit()])?;
         }
-        return Err(refuse(running));
+        return Err(busy_failure(running_count));
     }
-    let groups = options.all_cgroups(node.as_ref().map(|node| node.name.as_str()));
+    let cgroups = options.all_cgroups(node.as_ref().map(|node| node.name.as_str()));
     if force {
-        let cleared = yard_agent::kill_all(directory, &groups);
-        cleared.map_err(|error| Failure::local(&error, "try again"))?;
+        let result = yard_agent::kill_all(directory, &cgroups);
+        result.map_err(|error| Failure::local(&error, "try again"))?;
     }
     yard_agent::kill_file_server(directory);
-    // Nothing runs in them.
-    groups.remove();
+    // No assignment is running now, so the cgroups are empty.
+    cgroups.remove();
     remove_unit(Daemon::Agent)?;
     remove_file(Path::new(super::LOGIN))?;
-    purge(args, &settings, directory)
+    purge(args, &config_path, directory)
 }
 
 /// Removes a coordinator from this machine.
 pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure> {
     check_root(Path::new("/"))?;
-    let (settings, _) = settings_in(Path::new("/"), args.config.as_ref(), coordinator::SETTINGS);
-    let options = coordinator::options_at(&settings)?;
-    let folder = &options.folder;
-    let unit = Daemon::Coordinator.unit_file();
-    say(&format!("{} will be stopped and removed", unit.display()));
-    if let Ok(found) = yard_coordinator::resident(folder)
-        && let (Some(member), Some(cluster)) = (found.member, found.cluster)
+    let config_path =
+        settings_in(Path::new("/"), args.config.as_ref(), coordinator::SETTINGS).target;
+    let options = coordinator::options_at(&config_path)?;
+    let data_dir = &options.folder;
+    let unit_path = Daemon::Coordinator.unit_file();
+    say(&format!("{} will be stopped and removed", unit_path.display()));
+    if let Ok(summary) = yard_coordinator::resident(data_dir)
+        && let (Some(member), Some(cluster)) = (summary.member, summary.cluster)
     {
         say(&format!(
             "this machine is coordinator {member} of cluster {cluster}; unless you plan to"
@@ -88,56 +89,62 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
         ));
     }
     let keys = options.keys.display();
-    let what = format!(
+    let contents = format!(
         "the coordinator's certificate, Raft log, CA keys and secret encryption keys ({keys})"
     );
-    tell_purge(args, &settings, folder, &what);
+    tell_purge(args, &config_path, data_dir, &contents);
     confirm("Continue?", args.yes)?;
     disable(Daemon::Coordinator)?;
     remove_unit(Daemon::Coordinator)?;
-    if args.purge && folder.exists() {
-        let reset = yard_coordinator::reset(folder, &options.keys);
-        reset.map_err(|error| {
+    if args.purge && data_dir.exists() {
+        let result = yard_coordinator::reset(data_dir, &options.keys);
+        result.map_err(|error| {
             Failure::local(&error, "if you are sure, remove the directory manually")
         })?;
     }
-    purge(args, &settings, folder)
+    purge(args, &config_path, data_dir)
 }
 
-/// Removes a service from this machine. `note` says what stops working.
+/// Removes a service from this machine. `consequence` describes the features that stop working.
 pub(super) fn uninstall_service(
     args: &UninstallArgs,
     daemon: Daemon,
-    settings: &Path,
+    config_path: &Path,
     directory: &Path,
-    note: &str,
+    consequence: &str,
 ) -> Result<u8, Failure> {
-    say(&format!("{} will be stopped and removed; {note}", daemon.unit_file().display()));
-    tell_purge(args, settings, directory, "the service's certificate");
+    say(&format!("{} will be stopped and removed; {consequence}", daemon.unit_file().display()));
+    tell_purge(args, config_path, directory, "the service's certificate");
     confirm("Continue?", args.yes)?;
     disable(daemon)?;
     remove_unit(daemon)?;
-    purge(args, settings, directory)
+    purge(args, config_path, directory)
 }
 
-/// Says what goes for good, or what stays.
-fn tell_purge(args: &UninstallArgs, settings: &Path, directory: &Path, what: &str) {
-    let settings = settings.display();
+/// Prints whether the configuration and the data directory will be deleted or kept. `contents`
+/// describes the important data in them.
+fn tell_purge(args: &UninstallArgs, config_path: &Path, directory: &Path, contents: &str) {
+    let config_path = config_path.display();
     let directory = directory.display();
     if args.purge {
-        say(&format!("{settings} and {directory} will be deleted permanently, including {what}"))
+        say(&format!(
+            "{config_path} and {directory} will be deleted permanently, including {contents}"
+        ))
     } else {
-        say(&format!("{settings} and {directory} are kept; --purge deletes them, including {what}"))
+        say(&format!(
+            "{config_path} and {directory} are kept; --purge deletes them, including {contents}"
+        ))
     }
 }
 
-fn purge(args: &UninstallArgs, settings: &Path, directory: &Path) -> Result<u8, Failure> {
+/// Deletes the data directory and the configuration if `--purge` is given, and reports success.
+fn purge(args: &UninstallArgs, config_path: &Path, directory: &Path) -> Result<u8, Failure> {
     if args.purge {
-        let removed = yard_agent_base::tree::remove_data_directory(directory);
-        removed.map_err(|error| {
+        let result = yard_agent_base::tree::remove_data_directory(directory);
+        result.map_err(|error| {
             Failure::local(&error, "fix the problem, and run the command again")
         })?;
-        remove_file(settings)?;
+        remove_file(config_path)?;
     }
     say(&format!("uninstalled; {} is kept, so remove it if nothing else needs it", super::PROGRAM));
     Ok(0)
@@ -148,7 +155,7 @@ fn living(directory: &Path) -> Result<usize, Failure> {
 }
 
 fn disable(daemon: Daemon) -> Result<(), Failure> {
-    // Without a manager, or without a unit, there is nothing to stop.
+    // Without systemd, or without a unit, there is nothing to stop.
     if systemd::check().is_ok() && daemon.unit_file().exists() {
         systemd::ask(&["disable", "--now", daemon.unit()])
     } else {
@@ -167,14 +174,10 @@ fn remove_unit(daemon: Daemon) -> Result<(), Failure> {
 }
 
 fn remove_file(path: &Path) -> Result<(), Failure> {
-    gone(path, fs::remove_file(path))
-}
-
-fn gone(path: &Path, removed: io::Result<()>) -> Result<(), Failure> {
-    match removed {
+    match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            let text = format!("cannot remove {}: {error}", path.display());
-            Err(Failure::local(&io::Error::other(text), "run the command as root"))
+            let message = format!("cannot remove {}: {error}", path.display());
+            Err(Failure::local(&io::Error::other(message), "run the command as root"))
         }
         _ => Ok(()),
     }

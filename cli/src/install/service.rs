@@ -1,4 +1,4 @@
-//! The installation of a service: its account, data directory, token and unit.
+//! Installs a service (a provider or a portal): its account, data directory, token and unit.
 
 use super::plan::Step;
 use super::unit::{self, UnitPaths};
@@ -17,45 +17,49 @@ use zeroize::Zeroizing;
 
 const TOKEN_BYTES_MAX: usize = 1_024;
 
-/// What differs between services.
+/// The properties of the service to install.
 pub(super) struct Service {
     pub(super) daemon: Daemon,
     /// The path of its configuration file on the target machine.
     pub(super) settings: PathBuf,
-    /// The text of that file, if it does not exist yet.
+    /// The text for a new configuration file; `None` if the file already exists.
     pub(super) template: Option<String>,
-    /// The coordinators that the file lists.
+    /// The coordinator addresses in the configuration.
     pub(super) coordinators: Vec<String>,
-    /// Whether the file is complete, so that the service can start.
+    /// Whether the configuration is complete, so that the service can start.
     pub(super) is_configured: bool,
+    /// The service's data directory.
     pub(super) directory: PathBuf,
-    /// Whether it starts processes that must outlive it.
+    /// Whether the service runs machines as child processes, which must outlive it.
     pub(super) runs_machines: bool,
 }
 
-/// The Unix account of a service: the one that is asked for, or else the installed one.
+/// The Unix account of a service: `--user`, or else the account in its installed unit, or else the
+/// unit's name.
 pub(super) fn user(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
-    let installed = super::settings_in(&args.install.root, None, &unit_path(daemon)).1;
-    let previous = std::fs::read_to_string(installed).unwrap_or_default();
-    let previous = previous.lines().find_map(|line| line.strip_prefix("User="));
-    let user = args.user.as_deref().or(previous).unwrap_or(daemon.unit()).to_string();
+    let installed_unit_path =
+        super::settings_in(&args.install.root, None, &unit_path(daemon)).local;
+    let installed_unit = std::fs::read_to_string(installed_unit_path).unwrap_or_default();
+    let installed_user = installed_unit.lines().find_map(|line| line.strip_prefix("User="));
+    let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit()).to_string();
     account::check_name(&user)?;
     Ok(user)
 }
 
-/// Installs a service. `more` are further steps, which may need its account.
+/// Installs a service. `extra_steps` run last, so they can use the service's account.
 pub(super) fn install(
     args: &ServiceInstallArgs,
     service: Service,
-    more: Vec<Step>,
+    extra_steps: Vec<Step>,
 ) -> Result<u8, Failure> {
-    let configuration = configuration_step(args, &service)?;
-    let Service { daemon, settings, is_configured, directory, runs_machines, .. } = service;
+    let config_step = configuration_step(args, &service)?;
+    let Service { daemon, settings: config_path, is_configured, directory, runs_machines, .. } =
+        service;
     let user = user(args, daemon)?;
     let needs_server = args.server.is_empty() && service.coordinators.is_empty();
     if needs_server && args.token_file.is_some() && !has_identity(&directory) {
         let message =
-            format!("{} lists no coordinators, so the service cannot start", settings.display());
+            format!("{} lists no coordinators, so the service cannot start", config_path.display());
         let fix = "pass --server HOST:PORT";
         if args.install.start {
             return Err(Failure::usage(message, fix));
@@ -63,33 +67,34 @@ pub(super) fn install(
         say(&format!("warning: {message}; {fix}"));
     }
     let program = Path::new(PROGRAM);
-    let paths = UnitPaths { program, settings: &settings, directory: &directory, keys: None };
+    let paths = UnitPaths { program, settings: &config_path, directory: &directory, keys: None };
     let unit = unit::service(paths, daemon.unit(), &user, runs_machines);
     let mut steps = vec![
         Step::Account { name: user.clone(), home: directory.clone() },
         Step::Program(program.into()),
-        configuration,
+        config_step,
         Step::Directory { path: directory.parent().unwrap_or(&directory).into(), mode: 0o755 },
         Step::Directory { path: directory.clone(), mode: 0o700 },
         Step::Owner { path: directory.clone(), name: user.clone() },
     ];
-    let token = directory.join(TOKEN_FILE);
-    let can_log_in = args.token_file.is_some() || token.exists() || has_identity(&directory);
+    let token_path = directory.join(TOKEN_FILE);
+    let can_log_in = args.token_file.is_some() || token_path.exists() || has_identity(&directory);
     if let Some(file) = &args.token_file {
         let text = read_token(&args.install, file)?;
-        steps.push(Step::Secret { path: token, text, owner: user });
+        steps.push(Step::Secret { path: token_path, text, owner: user });
     }
     steps.extend([Step::File { path: daemon.unit_file(), text: unit, keeps: false }, link(daemon)]);
-    steps.extend(more);
+    steps.extend(extra_steps);
     if is_configured {
         return super::install(&args.install, daemon, paths, steps, can_log_in);
     }
     super::carry_out(&args.install, paths, steps)?;
-    say(&format!("next: complete {}, and run this command again", settings.display()));
+    say(&format!("next: complete {}, and run this command again", config_path.display()));
     Ok(0)
 }
 
-/// Creates the configuration file, adds `--server` to one without coordinators, or keeps it.
+/// The step that creates the configuration file, adds the `--server` addresses to one that lists no
+/// coordinators, or keeps it unchanged.
 fn configuration_step(args: &ServiceInstallArgs, service: &Service) -> Result<Step, Failure> {
     let servers = &args.server;
     let path = service.settings.clone();
@@ -99,8 +104,8 @@ fn configuration_step(args: &ServiceInstallArgs, service: &Service) -> Result<St
     if let Some(template) = &service.template {
         return Ok(Step::File { path, text: with_coordinators(template, servers), keeps: true });
     }
-    let here = super::settings_in(&args.install.root, Some(&path), "").1;
-    let bytes = std::fs::read(here).map_err(|error| Failure::local(&error, ""))?;
+    let local_path = super::settings_in(&args.install.root, Some(&path), "").local;
+    let bytes = std::fs::read(local_path).map_err(|error| Failure::local(&error, ""))?;
     let text = yard_common::decode::text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
     if servers.iter().all(|server| service.coordinators.contains(server)) {
@@ -130,16 +135,16 @@ fn with_coordinators(text: &str, servers: &[String]) -> String {
     if servers.is_empty() {
         return text.into();
     }
-    let span_in =
+    let find_value_span =
         |text: &str| Some(DeTable::parse(text).ok()?.get_ref().get("coordinators")?.span());
     let uncommented = text.replacen("\n#coordinators = []", "\ncoordinators = []", 1);
     for candidate in [text, &uncommented] {
-        if let Some(span) = span_in(candidate) {
+        if let Some(span) = find_value_span(candidate) {
             let list = toml::Value::from(servers.to_vec());
             return format!("{}{list}{}", &candidate[..span.start], &candidate[span.end..]);
         }
     }
-    // At the end of the file, the line would belong to the last table.
+    // Prepend the line: at the end of the file, it would belong to the last TOML table.
     let line_end = if text.contains("\r\n") { "\r\n" } else { "\n" };
     format!("{}{line_end}{text}", coordinators_line(servers))
 }
@@ -148,6 +153,7 @@ fn unit_path(daemon: Daemon) -> String {
     daemon.unit_file().display().to_string()
 }
 
+/// Reads a service token from a private file, and validates it.
 fn read_token(args: &InstallArgs, file: &Path) -> Result<Zeroizing<String>, Failure> {
     if args.root != Path::new("/") {
         let message = "cannot put a token into an image: a token works for only one instance";
@@ -170,14 +176,14 @@ mod tests {
 
     #[test]
     fn coordinators_are_set_outside_all_tables() {
-        for (before, after) in [
+        for (original, expected_template) in [
             ("a = 1\r\n[t]\r\n", "LINE\r\na = 1\r\n[t]\r\n"),
             ("a = 1\n#coordinators = []\n[t]", "a = 1\nLINE\n[t]"),
             ("a = 1\ncoordinators = [\n] # none\n", "a = 1\nLINE # none\n"),
             ("[t]\n#coordinators = []\n", "LINE\n[t]\n#coordinators = []\n"),
         ] {
-            let expected = after.replace("LINE", "coordinators = [\"h:1\"]");
-            assert_eq!(with_coordinators(before, &["h:1".into()]), expected);
+            let expected = expected_template.replace("LINE", "coordinators = [\"h:1\"]");
+            assert_eq!(with_coordinators(original, &["h:1".into()]), expected);
         }
     }
 }

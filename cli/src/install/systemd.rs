@@ -1,13 +1,13 @@
-//! The service manager of this machine, through its own command.
+//! Controls systemd through `systemctl`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use yard_cli::failure::{Failure, exit};
 
-/// There while systemd runs the machine.
+/// This directory exists only if the machine was booted with systemd.
 const RUNS: &str = "/run/systemd/system";
 
-/// Refuses a machine that systemd does not run.
+/// Fails unless systemd is running on this machine.
 pub(super) fn check() -> Result<(), Failure> {
     if Path::new(RUNS).is_dir() {
         Ok(())
@@ -18,31 +18,31 @@ pub(super) fn check() -> Result<(), Failure> {
     }
 }
 
-/// Whether a unit runs, or is on its way.
+/// Whether a unit is running, starting or reloading.
 pub(super) fn is_active(unit: &str) -> bool {
-    let ran = Command::new("systemctl").args(["is-active", unit]).stdin(Stdio::null()).output();
-    ran.is_ok_and(|ran| {
-        let said = String::from_utf8_lossy(&ran.stdout).trim().to_string();
-        matches!(said.as_str(), "active" | "activating" | "reloading")
+    let result = Command::new("systemctl").args(["is-active", unit]).stdin(Stdio::null()).output();
+    result.is_ok_and(|output| {
+        let state = String::from_utf8_lossy(&output.stdout).trim().to_string();
+        matches!(state.as_str(), "active" | "activating" | "reloading")
     })
 }
 
-/// Asks the manager for something; it must succeed.
-pub(super) fn ask(words: &[&str]) -> Result<(), Failure> {
-    let shown = format!("systemctl {}", words.join(" "));
-    let ran = Command::new("systemctl").args(words).stdin(Stdio::null()).output();
-    let ran = ran.map_err(|error| {
+/// Runs `systemctl` with these arguments, and fails if it does.
+pub(super) fn ask(arguments: &[&str]) -> Result<(), Failure> {
+    let command_line = format!("systemctl {}", arguments.join(" "));
+    let result = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
+    let output = result.map_err(|error| {
         Failure::new(exit::REFUSED, format!("cannot run systemctl: {error}"), "")
     })?;
-    if ran.status.success() {
+    if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&ran.stderr).trim().to_string();
-    let hint = match words.last() {
-        Some(unit) if matches!(words.first(), Some(&"start" | &"restart")) => {
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_string();
+    let hint = match arguments.last() {
+        Some(unit) if matches!(arguments.first(), Some(&"start" | &"restart")) => {
             format!("check the service's log: journalctl -u {unit} -n 20")
         }
         _ => String::new(),
     };
-    Err(Failure::new(exit::REFUSED, format!("{shown}: {said}"), hint))
+    Err(Failure::new(exit::REFUSED, format!("{command_line}: {stderr}"), hint))
 }

@@ -1,32 +1,33 @@
-//! The units of systemd.
+//! Generates the text of the systemd units.
 
 use std::path::Path;
 use yard_cli::failure::{Failure, exit};
 
-/// Ports below this one are for those that may.
+/// Binding a lower port requires `CAP_NET_BIND_SERVICE`.
 const PORT_FREE: u16 = 1024;
 
-/// What a unit is made of.
+/// The paths that a unit refers to.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UnitPaths<'a> {
-    /// The program.
+    /// The executable.
     pub(super) program: &'a Path,
-    /// Its file of settings.
+    /// The daemon's configuration file.
     pub(super) settings: &'a Path,
-    /// The directory of the daemon.
+    /// The daemon's data directory.
     pub(super) directory: &'a Path,
-    /// Where a coordinator has the keys of secrets.
+    /// The directory of a coordinator's sealing keys; `None` for other daemons.
     pub(super) keys: Option<&'a Path>,
 }
 
+/// The comment at the top of each unit. The unit's name must follow it.
 const HEAD: &str = "\
 # Written by yard, and overwritten by the next install. To change a setting on this machine, use a
 # drop-in file: systemctl edit ";
 
-/// Refuses a path that would mean something else in a unit.
+/// Rejects a relative path, or one with characters that systemd would interpret in a unit.
 pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
-    let legal = |c: char| c.is_ascii_alphanumeric() || "/._-+@".contains(c);
-    if path.to_str().is_some_and(|text| text.starts_with('/') && text.chars().all(legal)) {
+    let is_valid_char = |c: char| c.is_ascii_alphanumeric() || "/._-+@".contains(c);
+    if path.to_str().is_some_and(|text| text.starts_with('/') && text.chars().all(is_valid_char)) {
         Ok(())
     } else {
         let hint = "use an absolute path with only letters, digits and . _ - + @";
@@ -37,14 +38,14 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// The unit of an agent. It runs as root, as it starts processes of all users; what it starts
-/// inherits what stands here, so there is nothing that would restrict jobs.
-pub(super) fn agent(words: UnitPaths<'_>) -> String {
-    let UnitPaths { program, settings, directory, .. } = words;
+/// The unit of an agent. The agent runs as root, because it starts processes for all users. The
+/// unit has no sandbox options, because jobs would inherit them.
+pub(super) fn agent(paths: UnitPaths<'_>) -> String {
+    let UnitPaths { program, settings: config_path, directory, .. } = paths;
     let program = program.display();
-    let settings = settings.display();
-    let node = directory.join("identity/node");
-    let node = node.display();
+    let config_path = config_path.display();
+    let node_file = directory.join("identity/node");
+    let node_file = node_file.display();
     format!(
         "\
 {HEAD}yard-agent
@@ -55,13 +56,13 @@ After=network-online.target nss-user-lookup.target time-sync.target remote-fs.ta
 # If there is one here: it must learn of a shutdown, and of the final state of the jobs.
 After=yard-coordinator.service
 # A machine that is no node yet has nothing to run: yard agent join.
-ConditionPathExists={node}
+ConditionPathExists={node_file}
 StartLimitIntervalSec=0
 
 [Service]
 Type=notify
 NotifyAccess=main
-ExecStart={program} agent run --config {settings}
+ExecStart={program} agent run --config {config_path}
 ExecReload=/bin/kill -HUP $MAINPID
 # Jobs outlive the agent. Their cgroups are outside this unit.
 KillMode=process
@@ -89,24 +90,25 @@ WantedBy=multi-user.target
     )
 }
 
-/// The unit of a coordinator. It needs its directory and the network, and gets nothing else.
-pub(super) fn coordinator(words: UnitPaths<'_>, user: &str, port: u16) -> String {
-    let UnitPaths { program, settings, directory, keys } = words;
+/// The unit of a coordinator, which is sandboxed to its directories and the network.
+pub(super) fn coordinator(paths: UnitPaths<'_>, user: &str, port: u16) -> String {
+    let UnitPaths { program, settings: config_path, directory, keys: keys_dir } = paths;
     let program = program.display();
-    let settings = settings.display();
-    let folder = directory.display();
-    let keys = keys.map_or(String::new(), |keys| format!(" -{}", keys.display()));
-    let data = directory.join("data");
-    let data = data.display();
+    let config_path = config_path.display();
+    let data_dir = directory.display();
+    // The `-` prefix makes systemd ignore a path that does not exist.
+    let keys_entry = keys_dir.map_or(String::new(), |keys_dir| format!(" -{}", keys_dir.display()));
+    let state_dir = directory.join("data");
+    let state_dir = state_dir.display();
     let capabilities = if port < PORT_FREE {
         "AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
     } else {
         "CapabilityBoundingSet="
     };
-    let homes = ["/home", "/root", "/run/user"];
-    let home =
-        if homes.iter().any(|home| directory.starts_with(home)) { "read-only" } else { "yes" };
+    let home_roots = ["/home", "/root", "/run/user"];
+    let protect_home =
+        if home_roots.iter().any(|home| directory.starts_with(home)) { "read-only" } else { "yes" };
     format!(
         "\
 {HEAD}yard-coordinator
@@ -115,13 +117,13 @@ Description=Trainyard coordinator: queues and places jobs
 Wants=network-online.target
 After=network-online.target time-sync.target
 # Without a cluster there is nothing to run: yard coordinator init, or join.
-ConditionPathExists={data}
+ConditionPathExists={state_dir}
 StartLimitIntervalSec=0
 
 [Service]
 Type=notify
 NotifyAccess=main
-ExecStart={program} coordinator run --config {settings}
+ExecStart={program} coordinator run --config {config_path}
 ExecReload=/bin/kill -HUP $MAINPID
 User={user}
 Group={user}
@@ -137,11 +139,11 @@ UMask=0077
 LimitNOFILE=1048576
 # A core dump would contain the cluster's keys.
 LimitCORE=0
-ReadWritePaths={folder}{keys}
+ReadWritePaths={data_dir}{keys_entry}
 {capabilities}
 NoNewPrivileges=yes
 ProtectSystem=strict
-ProtectHome={home}
+ProtectHome={protect_home}
 PrivateTmp=yes
 PrivateDevices=yes
 ProtectClock=yes
@@ -164,22 +166,23 @@ WantedBy=multi-user.target
     )
 }
 
-/// The unit `yard-COMMAND` of a service, which `yard COMMAND` runs.
+/// The unit of a service. The unit `yard-COMMAND` runs `yard COMMAND`.
 pub(super) fn service(paths: UnitPaths<'_>, unit: &str, user: &str, runs_machines: bool) -> String {
-    let UnitPaths { program, settings, directory, .. } = paths;
+    let UnitPaths { program, settings: config_path, directory, .. } = paths;
     let command = unit.trim_start_matches("yard-");
-    // systemd then gives the directory to the account, which an image does not have yet.
-    let state = directory.strip_prefix("/var/lib").map_or(String::new(), |below| {
-        format!("StateDirectory={}\nStateDirectoryMode=0700\n", below.display())
-    });
+    // `StateDirectory=` makes systemd set the directory's owner, which cannot be done in an image.
+    let state_settings =
+        directory.strip_prefix("/var/lib").map_or(String::new(), |relative_path| {
+            format!("StateDirectory={}\nStateDirectoryMode=0700\n", relative_path.display())
+        });
     let is_in_home = ["/home", "/root", "/run/user"].iter().any(|home| directory.starts_with(home));
-    let home = if is_in_home || runs_machines { "read-only" } else { "yes" };
+    let protect_home = if is_in_home || runs_machines { "read-only" } else { "yes" };
     let program = program.display();
-    let settings = settings.display();
+    let config_path = config_path.display();
     let directory = directory.display();
     let sandbox = if runs_machines { MACHINE_HOST } else { SERVICE_SANDBOX };
-    let usage = exit::USAGE;
-    let refused = yard_service::EXIT_REFUSED;
+    let usage_exit_code = exit::USAGE;
+    let refused_exit_code = yard_service::EXIT_REFUSED;
     format!(
         "\
 {HEAD}{unit}
@@ -192,20 +195,20 @@ StartLimitIntervalSec=0
 [Service]
 Type=notify
 NotifyAccess=main
-ExecStart={program} {command} --config {settings}
+ExecStart={program} {command} --config {config_path}
 User={user}
 Restart=always
 RestartSec=2s
 # A restart does not fix an invalid configuration or a refusal by the cluster.
-RestartPreventExitStatus={usage} {refused}
+RestartPreventExitStatus={usage_exit_code} {refused_exit_code}
 TimeoutStartSec=5min
 TimeoutStopSec=30s
 WatchdogSec=2min
 UMask=0077
 # A core dump would contain credentials.
 LimitCORE=0
-{state}ReadWritePaths={directory}
-ProtectHome={home}
+{state_settings}ReadWritePaths={directory}
+ProtectHome={protect_home}
 {sandbox}
 [Install]
 WantedBy=multi-user.target
@@ -213,8 +216,8 @@ WantedBy=multi-user.target
     )
 }
 
-/// For a service that needs only its directory and the network. It may run interpreters with a JIT
-/// compiler, so memory can be both writable and executable.
+/// The sandbox of a service that needs only its directory and the network. It omits
+/// `MemoryDenyWriteExecute`, because the service may run interpreters with a JIT compiler.
 const SERVICE_SANDBOX: &str = "\
 CapabilityBoundingSet=
 NoNewPrivileges=yes
@@ -235,8 +238,8 @@ SystemCallArchitectures=native
 SystemCallFilter=@system-service
 ";
 
-/// For a service whose children are machines. Most sandbox options imply `NoNewPrivileges`, which
-/// would disable QEMU's setuid bridge helper.
+/// The sandbox of a service that runs machines as child processes. It is minimal, because most
+/// options imply `NoNewPrivileges`, which would disable QEMU's setuid bridge helper.
 const MACHINE_HOST: &str = "\
 ProtectSystem=full
 # Machines outlive the service.
@@ -246,7 +249,7 @@ TasksMax=infinity
 LimitNOFILE=1048576
 ";
 
-/// What keeps the system from removing shared memory of jobs when their user logs out.
+/// Keeps `systemd-logind` from removing the shared memory of jobs when their user logs out.
 pub(super) const LOGIN: &str = "\
 # Written by yard: jobs of a user go on when the user logs out, and so must their shared memory.
 [Login]
@@ -266,10 +269,10 @@ mod tests {
         }
     }
 
-    /// The values of a key.
+    /// All values that a unit assigns to `key`.
     fn values<'a>(unit: &'a str, key: &str) -> Vec<&'a str> {
-        let lines = unit.lines().filter_map(|line| line.split_once('='));
-        lines.filter(|(found, _)| *found == key).map(|(_, value)| value).collect()
+        let assignments = unit.lines().filter_map(|line| line.split_once('='));
+        assignments.filter(|(line_key, _)| *line_key == key).map(|(_, value)| value).collect()
     }
 
     #[test]
@@ -279,15 +282,16 @@ mod tests {
         assert_eq!(values(&unit, "OOMPolicy"), ["continue"]);
         assert_eq!(values(&unit, "TasksMax"), ["infinity"]);
         assert_eq!(values(&unit, "LimitMEMLOCK"), ["infinity"]);
-        let run = "/usr/local/bin/yard agent run --config /etc/yard/x.toml";
-        assert_eq!(values(&unit, "ExecStart"), [run]);
-        let node = "/var/lib/yard/x/identity/node";
-        assert_eq!(values(&unit, "ConditionPathExists"), [node]);
-        // A mount namespace or a filter of the agent would be one of all jobs.
-        let narrow = ["Private", "Protect", "Restrict", "SystemCall", "NoNewPrivileges", "User="];
+        let command = "/usr/local/bin/yard agent run --config /etc/yard/x.toml";
+        assert_eq!(values(&unit, "ExecStart"), [command]);
+        let node_file = "/var/lib/yard/x/identity/node";
+        assert_eq!(values(&unit, "ConditionPathExists"), [node_file]);
+        // Jobs would inherit the agent's mount namespace and system call filter.
+        let restricting_prefixes =
+            ["Private", "Protect", "Restrict", "SystemCall", "NoNewPrivileges", "User="];
         let lines = || unit.lines().filter(|line| !line.starts_with("RestartPrevent"));
-        for word in narrow {
-            assert!(!lines().any(|line| line.starts_with(word)), "{word}");
+        for prefix in restricting_prefixes {
+            assert!(!lines().any(|line| line.starts_with(prefix)), "{prefix}");
         }
     }
 
@@ -299,20 +303,21 @@ mod tests {
         assert_eq!(values(&unit, "ReadWritePaths"), ["/var/lib/yard/x"]);
         assert_eq!(values(&unit, "RestartPreventExitStatus"), ["65 78"]);
         assert_eq!(values(&unit, "ProtectHome"), ["yes"]);
-        let low = coordinator(words(), "yard", 443);
-        assert_eq!(values(&low, "AmbientCapabilities"), ["CAP_NET_BIND_SERVICE"]);
-        let home = UnitPaths { directory: Path::new("/home/ann/c"), ..words() };
-        assert_eq!(values(&coordinator(home, "yard", 7100), "ProtectHome"), ["read-only"]);
+        let low_port_unit = coordinator(words(), "yard", 443);
+        assert_eq!(values(&low_port_unit, "AmbientCapabilities"), ["CAP_NET_BIND_SERVICE"]);
+        let paths_in_home = UnitPaths { directory: Path::new("/home/ann/c"), ..words() };
+        assert_eq!(values(&coordinator(paths_in_home, "yard", 7100), "ProtectHome"), ["read-only"]);
     }
 
     #[test]
     fn codes_that_a_restart_does_not_mend_are_those_of_the_processes() {
-        let [folder, version] = [yard_coordinator::EXIT_FOLDER, yard_coordinator::EXIT_VERSION];
+        let data_dir_code = yard_coordinator::EXIT_FOLDER;
+        let version_code = yard_coordinator::EXIT_VERSION;
         let unit = coordinator(words(), "yard", 7100);
-        let codes = values(&unit, "RestartPreventExitStatus");
-        assert_eq!(codes, [format!("{folder} {version}")]);
-        let codes = [yard_agent::service::EXIT_DIRECTORY.to_string()];
-        assert_eq!(values(&agent(words()), "RestartPreventExitStatus"), codes);
+        let coordinator_codes = values(&unit, "RestartPreventExitStatus");
+        assert_eq!(coordinator_codes, [format!("{data_dir_code} {version_code}")]);
+        let agent_codes = [yard_agent::service::EXIT_DIRECTORY.to_string()];
+        assert_eq!(values(&agent(words()), "RestartPreventExitStatus"), agent_codes);
     }
 
     #[test]
