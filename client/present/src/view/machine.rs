@@ -1,4 +1,5 @@
-//! Facts of a node's machine, beyond what jobs are placed by.
+//! A node's inventory (`NodeFacts`) as text and JSON: hardware details and problems that do not
+//! affect placement.
 
 use super::facts;
 use crate::json::{self, to_value};
@@ -6,100 +7,111 @@ use crate::text::{self, harmless};
 use serde_json::Value;
 use yard_proto::v1;
 
-/// More GPUs than that make a table that is wider than a screen.
+/// With more GPUs than this, the topology table would be wider than a screen, and is omitted.
 const WAYS_SHOWN_MAX: usize = 16;
 
-/// The facts of a node, as JSON.
-pub fn value(machine: &v1::NodeFacts) -> Value {
-    to_value(json::NodeFacts::from(machine))
+/// A node's inventory, as JSON.
+pub fn value(inventory: &v1::NodeFacts) -> Value {
+    to_value(json::NodeFacts::from(inventory))
 }
 
 /// Killed processes that have not exited, as JSON.
-pub fn stuck_value(one: &v1::StuckProcesses) -> Value {
-    to_value(json::StuckProcesses::from(one))
+pub fn stuck_value(processes: &v1::StuckProcesses) -> Value {
+    to_value(json::StuckProcesses::from(processes))
 }
 
 /// A slow preparation step, as JSON.
-pub fn preparing_value(one: &v1::PreparingStep) -> Value {
-    to_value(json::PreparingStep::from(one))
+pub fn preparing_value(step: &v1::PreparingStep) -> Value {
+    to_value(json::PreparingStep::from(step))
 }
 
 /// Logs whose export is delayed, as JSON.
-pub fn late_value(one: &v1::LateOutput) -> Value {
-    to_value(json::LateOutput::from(one))
+pub fn late_value(delayed_export: &v1::LateOutput) -> Value {
+    to_value(json::LateOutput::from(delayed_export))
 }
 
-/// The machine for people.
-pub fn describe(machine: &v1::NodeFacts) -> String {
-    let versions = [("driver", &machine.driver_version), ("CUDA", &machine.cuda_version)];
+/// A node's inventory, as the lines of `yard node show`.
+pub fn describe(inventory: &v1::NodeFacts) -> String {
+    let versions = [("driver", &inventory.driver_version), ("CUDA", &inventory.cuda_version)];
     let versions = versions.iter().filter(|(_, version)| !version.is_empty());
-    let versions: Vec<String> = versions.map(|(what, one)| format!("{what} {one}")).collect();
-    let source = if versions.is_empty() {
-        machine.gpu_source.clone()
+    let versions: Vec<String> =
+        versions.map(|(name, version)| format!("{name} {version}")).collect();
+    let gpu_source = if versions.is_empty() {
+        inventory.gpu_source.clone()
     } else {
-        format!("{} ({})", machine.gpu_source, versions.join(", "))
+        format!("{} ({})", inventory.gpu_source, versions.join(", "))
     };
-    let reserved = match machine.memory_reserved_bytes {
+    let reserved_memory = match inventory.memory_reserved_bytes {
         0 => String::new(),
         bytes => format!("{} of memory, for the system", text::bytes(bytes)),
     };
     let mut out = facts(&[
-        ("kernel", machine.kernel.clone()),
-        ("keeps", reserved),
-        ("limits", machine.cgroups.clone()),
-        ("cpu", machine.cpu_model.clone()),
-        ("numa", machine.numa_cpus.join(" | ")),
-        ("gpus by", source),
+        ("kernel", inventory.kernel.clone()),
+        ("keeps", reserved_memory),
+        ("limits", inventory.cgroups.clone()),
+        ("cpu", inventory.cpu_model.clone()),
+        ("numa", inventory.numa_cpus.join(" | ")),
+        ("gpus by", gpu_source),
     ]);
-    for one in &machine.networks {
-        let speed = match one.speed_mbit {
+    for network in &inventory.networks {
+        let speed = match network.speed_mbit {
             0 => String::new(),
             mbit if mbit % 1_000 == 0 => format!(", {} Gbit/s", mbit / 1_000),
             mbit => format!(", {mbit} Mbit/s"),
         };
-        let state = if one.up { "up" } else { "down" };
-        let rdma = if one.rdma.is_empty() { String::new() } else { format!(", RDMA {}", one.rdma) };
-        out.push_str(&harmless(&format!("network  {}, {state}{speed}{rdma}", one.name)));
+        let state = if network.up { "up" } else { "down" };
+        let rdma = if network.rdma.is_empty() {
+            String::new()
+        } else {
+            format!(", RDMA {}", network.rdma)
+        };
+        out.push_str(&harmless(&format!("network  {}, {state}{speed}{rdma}", network.name)));
         out.push('\n');
     }
-    for one in &machine.disks {
-        let free = text::bytes(one.free_bytes);
-        let all = text::bytes(one.bytes);
+    for disk in &inventory.disks {
+        let free = text::bytes(disk.free_bytes);
+        let total = text::bytes(disk.bytes);
         out.push_str(&harmless(&format!(
-            "disk  {}, {}, {free} of {all} free",
-            one.mounted_at, one.kind
+            "disk  {}, {}, {free} of {total} free",
+            disk.mounted_at, disk.kind
         )));
         out.push('\n');
     }
-    out.push_str(&super::mounts::lines(&machine.mounts, machine.told_wall_ms));
-    out.push_str(&super::file_servers::lines(&machine.served));
-    for gpu in &machine.gpus {
+    out.push_str(&super::mounts::lines(&inventory.mounts, inventory.told_wall_ms));
+    out.push_str(&super::file_servers::lines(&inventory.served));
+    for gpu in &inventory.gpus {
         out.push_str(&harmless(&format!("now  {}", gpu_line(gpu))));
         out.push('\n');
     }
-    out.push_str(&ways(&machine.gpus));
-    for one in &machine.stuck {
-        let line = format!("killed but has not exited: job {}, {}", one.job_id, one.text);
+    out.push_str(&ways(&inventory.gpus));
+    for processes in &inventory.stuck {
+        let line =
+            format!("killed but has not exited: job {}, {}", processes.job_id, processes.text);
         out.push_str(&harmless(&line));
         out.push('\n');
     }
-    for one in &machine.late {
-        let line = format!("logs are not being delivered: job {}, {}", one.job_id, one.text);
+    for delayed_export in &inventory.late {
+        let line = format!(
+            "logs are not being delivered: job {}, {}",
+            delayed_export.job_id, delayed_export.text
+        );
         out.push_str(&harmless(&line));
         out.push('\n');
     }
     out
 }
 
-/// The way from each GPU to each other one, by their places in the list. `NV18` are 18 direct
-/// links, else it is the nearest thing that both are behind. Nothing for a single GPU.
+/// A matrix of the connections between GPUs, which are numbered by their position in the list.
+/// `NV18` means 18 NVLinks; without NVLinks, a cell names the closest common ancestor in the PCI
+/// topology. MIG instances are omitted, and the table is empty for a single GPU.
 fn ways(gpus: &[v1::GpuFacts]) -> String {
-    let whole: Vec<_> = gpus.iter().filter(|gpu| gpu.parent_uuid.is_empty()).collect();
-    if !(2..=WAYS_SHOWN_MAX).contains(&whole.len()) || whole.iter().all(|gpu| gpu.peers.is_empty())
+    let physical_gpus: Vec<_> = gpus.iter().filter(|gpu| gpu.parent_uuid.is_empty()).collect();
+    if !(2..=WAYS_SHOWN_MAX).contains(&physical_gpus.len())
+        || physical_gpus.iter().all(|gpu| gpu.peers.is_empty())
     {
         return String::new();
     }
-    let way = |from: &v1::GpuFacts, to: &v1::GpuFacts| {
+    let connection = |from: &v1::GpuFacts, to: &v1::GpuFacts| {
         if from.uuid == to.uuid {
             return "-".to_string();
         }
@@ -109,43 +121,44 @@ fn ways(gpus: &[v1::GpuFacts]) -> String {
             Some(_) | None => "?".to_string(),
         }
     };
-    let mut rows = vec![std::iter::once("ways".to_string()).collect::<Vec<_>>()];
-    rows[0].extend((0..whole.len()).map(|at| at.to_string()));
-    for (at, from) in whole.iter().enumerate() {
-        let cells = whole.iter().map(|to| way(from, to));
-        rows.push(std::iter::once(at.to_string()).chain(cells).collect());
+    let mut header = vec!["ways".to_string()];
+    header.extend((0..physical_gpus.len()).map(|index| index.to_string()));
+    let mut rows = vec![header];
+    for (index, from) in physical_gpus.iter().enumerate() {
+        let cells = physical_gpus.iter().map(|to| connection(from, to));
+        rows.push(std::iter::once(index.to_string()).chain(cells).collect());
     }
     let width = rows.iter().flatten().map(String::len).max().unwrap_or(0);
-    let line = |row: &Vec<String>| {
+    let format_row = |row: &Vec<String>| {
         let cells: Vec<String> = row.iter().map(|cell| format!("{cell:width$}")).collect();
         format!("{}\n", cells.join("  ").trim_end())
     };
-    rows.iter().map(line).collect()
+    rows.iter().map(format_row).collect()
 }
 
-/// A GPU as it is now: what it is, how warm and busy, and what is unusual.
+/// One line with a GPU's model, its current measurements, and any throttling or foreign processes.
 fn gpu_line(gpu: &v1::GpuFacts) -> String {
     let mut parts = vec![gpu.name.clone()];
-    let mut add = |shown: bool, text: String| {
-        if shown {
+    let mut add_if = |is_shown: bool, text: String| {
+        if is_shown {
             parts.push(text);
         }
     };
-    add(!gpu.pci_address.is_empty(), format!("PCI {}", gpu.pci_address));
-    add(
+    add_if(!gpu.pci_address.is_empty(), format!("PCI {}", gpu.pci_address));
+    add_if(
         gpu.pcie_width_max > 0,
         format!(
             "gen {}/{} x{}/{}",
             gpu.pcie_generation, gpu.pcie_generation_max, gpu.pcie_width, gpu.pcie_width_max
         ),
     );
-    add(gpu.numa_node.is_some(), format!("NUMA {}", gpu.numa_node()));
-    add(true, format!("{} in use", text::bytes(gpu.memory_used_bytes)));
-    add(true, format!("{} % busy", gpu.busy_percent));
-    add(gpu.temperature_c > 0, format!("{} °C", gpu.temperature_c));
-    add(gpu.power_mw > 0, format!("{}/{} W", gpu.power_mw / 1_000, gpu.power_limit_mw / 1_000));
-    add(gpu.sm_clock_mhz > 0, format!("{}/{} MHz", gpu.sm_clock_mhz, gpu.sm_clock_max_mhz));
-    add(
+    add_if(gpu.numa_node.is_some(), format!("NUMA {}", gpu.numa_node()));
+    add_if(true, format!("{} in use", text::bytes(gpu.memory_used_bytes)));
+    add_if(true, format!("{} % busy", gpu.busy_percent));
+    add_if(gpu.temperature_c > 0, format!("{} °C", gpu.temperature_c));
+    add_if(gpu.power_mw > 0, format!("{}/{} W", gpu.power_mw / 1_000, gpu.power_limit_mw / 1_000));
+    add_if(gpu.sm_clock_mhz > 0, format!("{}/{} MHz", gpu.sm_clock_mhz, gpu.sm_clock_max_mhz));
+    add_if(
         gpu.ecc.is_some(),
         if gpu.ecc() {
             format!("ECC {}/{}", gpu.ecc_corrected, gpu.ecc_uncorrected)
@@ -153,12 +166,12 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
             "ECC off".to_string()
         },
     );
-    add(!gpu.throttled_by.is_empty(), format!("clocks: {}", gpu.throttled_by));
-    add(gpu.processes > 0, format!("{} processes", gpu.processes));
-    let foreign: Vec<String> = gpu.foreign_pids.iter().map(u32::to_string).collect();
-    add(!foreign.is_empty(), format!("processes outside jobs: {}", foreign.join(" ")));
+    add_if(!gpu.throttled_by.is_empty(), format!("clocks: {}", gpu.throttled_by));
+    add_if(gpu.processes > 0, format!("{} processes", gpu.processes));
+    let foreign_pids: Vec<String> = gpu.foreign_pids.iter().map(u32::to_string).collect();
+    add_if(!foreign_pids.is_empty(), format!("processes outside jobs: {}", foreign_pids.join(" ")));
     let nvlinks = gpu.peers.iter().map(|peer| peer.links).max().unwrap_or(0);
-    add(nvlinks > 0, format!("up to {nvlinks} direct links to another GPU"));
+    add_if(nvlinks > 0, format!("up to {nvlinks} direct links to another GPU"));
     format!("{}  {}", parts.join(", "), gpu.uuid)
 }
 
@@ -214,13 +227,14 @@ mod tests {
         assert!(text.contains("gpus by  NVML (driver 550.54)\n"), "{text}");
         assert!(text.contains("4GiB of memory, for the system\n"), "{text}");
         assert!(text.contains("network  eth0, up, 25 Gbit/s\nnetwork  ib0, down, RDMA mlx5_0\n"));
-        let stuck = "killed but has not exited: job 7, cat (9) in state D\n";
-        assert!(text.contains(stuck), "{text}");
-        let late = "logs are not being delivered: job 8, /share/logs: it does not answer\n";
-        assert!(text.ends_with(late), "{text}");
-        let gpu = "now  NVIDIA H100, 0B in use, 0 % busy, ECC 0/2, processes outside jobs: 77, \
-                   up to 18 direct links to another GPU  GPU-1\n";
-        assert!(text.contains(gpu), "{text}");
+        let stuck_line = "killed but has not exited: job 7, cat (9) in state D\n";
+        assert!(text.contains(stuck_line), "{text}");
+        let delayed_logs_line =
+            "logs are not being delivered: job 8, /share/logs: it does not answer\n";
+        assert!(text.ends_with(delayed_logs_line), "{text}");
+        let expected_gpu_line = "now  NVIDIA H100, 0B in use, 0 % busy, ECC 0/2, processes outside \
+                                 jobs: 77, up to 18 direct links to another GPU  GPU-1\n";
+        assert!(text.contains(expected_gpu_line), "{text}");
         assert!(!text.contains("numa") && !text.contains("PCI"), "{text}");
     }
 

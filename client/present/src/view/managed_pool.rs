@@ -6,7 +6,6 @@ use super::{budget, facts, pool_waste};
 use crate::text::{self, NONE};
 use yard_proto::v1;
 
-/// Milliseconds in an hour.
 const HOUR_MS: u64 = 3_600_000;
 /// The number of recent errors, and of unknown VMs, that the text shows. JSON has all of them.
 const SHOWN_MAX: usize = 10;
@@ -24,7 +23,7 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
         (Some(_), _) if exhausted_budgets(pool).next().is_some() => "; budget exhausted",
         (Some(_), _) if pool.waste.as_ref().is_some_and(|waste| waste.stopped) => "; stopped",
         (Some(_), Some(_)) => "; circuit breaker open",
-        (Some(_), None) if pool.shapes.iter().any(|it| it.error.is_some()) => "; shape error",
+        (Some(_), None) if pool.shapes.iter().any(|shape| shape.error.is_some()) => "; shape error",
         (Some(_), None) if !pool.backoffs.is_empty() => "; backing off",
         (Some(_), None) => "",
     };
@@ -33,28 +32,28 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     [settings.provider.clone(), min, max, machines(pool) + problem]
 }
 
-/// The number of machines whose state is wanted.
+/// The number of machines whose state satisfies `is_wanted`.
 pub fn count(pool: &v1::ManagedPool, is_wanted: impl Fn(v1::MachineState) -> bool) -> u32 {
-    pool.machines.iter().filter(|it| is_wanted(it.state())).map(|it| it.count).sum()
+    pool.machines.iter().filter(|group| is_wanted(group.state())).map(|group| group.count).sum()
 }
 
 /// The machines by state: `1 booting, 2 busy`, or `none`.
 pub fn machines(pool: &v1::ManagedPool) -> String {
-    let counted = |it: &v1::MachineCount| {
-        format!("{} {}", it.count, text::machine_state(it.state).to_lowercase())
+    let describe_group = |group: &v1::MachineCount| {
+        format!("{} {}", group.count, text::machine_state(group.state).to_lowercase())
     };
-    let states: Vec<String> = pool.machines.iter().map(counted).collect();
+    let states: Vec<String> = pool.machines.iter().map(describe_group).collect();
     if states.is_empty() { "none".into() } else { states.join(", ") }
 }
 
-/// How a pool's size is determined.
+/// Describes a pool's size settings: either a fixed size, or the autoscaling range.
 pub fn size(settings: &v1::Provisioning) -> String {
-    let most = text::count(settings.max.into(), "machine");
+    let max_machines = text::count(settings.max.into(), "machine");
     if settings.min == settings.max {
-        format!("fixed at {most}")
+        format!("fixed at {max_machines}")
     } else {
         format!(
-            "autoscaling from {} to {most}; idle machines are removed after {}",
+            "autoscaling from {} to {max_machines}; idle machines are removed after {}",
             settings.min,
             text::duration(settings.idle_ms)
         )
@@ -65,9 +64,9 @@ pub fn size(settings: &v1::Provisioning) -> String {
 pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
     let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
     let line = |(choice, status): (&v1::ShapeChoice, &v1::ShapeStatus)| {
-        let known = match (&status.measured, &choice.resources, &status.described) {
+        let resources_text = match (&status.measured, &choice.resources, &status.described) {
             (Some(measured), ..) => format!("{} ({})", resources(measured), measurement(status)),
-            (None, Some(given), _) => format!("{} (from --resources)", resources(given)),
+            (None, Some(declared), _) => format!("{} (from --resources)", resources(declared)),
             (None, None, Some(described)) => resources(described),
             (None, None, None) if status.error.is_some() => "unusable".into(),
             (None, None, None) => "not described by the provider yet".into(),
@@ -76,10 +75,11 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
         let error = status.error.as_ref().map(|error| format!("; {}", vm::provider_error(error)));
         let price = price.unwrap_or_default();
         let error = error.unwrap_or_default();
-        let fallback =
-            choice.fallback_price_micros.map(|it| format!("; {}/h on demand", text::price(it)));
+        let fallback = choice
+            .fallback_price_micros
+            .map(|micros| format!("; {}/h on demand", text::price(micros)));
         let price = price + &fallback.unwrap_or_default();
-        one_line(&format!("{}: {known}{price}{error}", choice.name))
+        one_line(&format!("{}: {resources_text}{price}{error}", choice.name))
     };
     choices.zip(&pool.shapes).map(line).collect()
 }
@@ -87,7 +87,9 @@ pub fn shapes(pool: &v1::ManagedPool) -> Vec<String> {
 /// Where and when a shape was measured.
 fn measurement(status: &v1::ShapeStatus) -> String {
     match status.measured_wall_ms {
-        Some(ms) => format!("measured on {} at {}", status.measured_machine, text::moment(ms)),
+        Some(wall_ms) => {
+            format!("measured on {} at {}", status.measured_machine, text::moment(wall_ms))
+        }
         None => "measured".into(),
     }
 }
@@ -116,17 +118,22 @@ fn resources(resources: &v1::ShapeResources) -> String {
 /// The lines of `yard pool show` for the managed pool with this name.
 pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
     let Some(settings) = &pool.settings else { return String::new() };
-    let instance = pool.instance.as_ref().map_or("not connected".into(), |it| {
-        let since = text::moment(it.since_wall_ms);
-        format!("driver {}, version {}, on {} since {since}", it.driver, it.version, it.host)
+    let instance = pool.instance.as_ref().map_or("not connected".into(), |instance| {
+        let since = text::moment(instance.since_wall_ms);
+        format!(
+            "driver {}, version {}, on {} since {since}",
+            instance.driver, instance.version, instance.host
+        )
     });
-    let mut list = vec![("provider", format!("{} ({instance})", settings.provider))];
-    list.extend(shapes(pool).into_iter().map(|line| ("shape", line)));
-    let is_shrinking = count(pool, |_| true) > settings.max;
-    let running = is_shrinking.then(|| text::running_jobs(settings.running).to_lowercase());
+    let mut fields = vec![("provider", format!("{} ({instance})", settings.provider))];
+    fields.extend(shapes(pool).into_iter().map(|line| ("shape", line)));
+    let machine_count = count(pool, |_| true);
+    let is_shrinking = machine_count > settings.max;
+    let running_jobs_policy =
+        is_shrinking.then(|| text::running_jobs(settings.running).to_lowercase());
     let accounts = settings.create_accounts.then_some("created for jobs as needed");
-    let time = pool.time.unwrap_or_default();
-    list.extend([
+    let machine_time = pool.time.unwrap_or_default();
+    fields.extend([
         ("zones", settings.zones.join(", ")),
         ("capacity", text::capacity(settings.capacity).to_lowercase()),
         ("fallback", if settings.on_demand_fallback { "on-demand VMs" } else { "" }.into()),
@@ -137,13 +144,13 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
         ("keep at most", keep_ms(settings).map(text::duration).unwrap_or_default()),
         ("target", pool.target.map(|target| target.to_string()).unwrap_or_default()),
         ("machines", machines(pool)),
-        ("running jobs", running.unwrap_or_default()),
-        ("usage", usage(&time)),
-        ("cost", cost(&time, pool.hourly_micros)),
+        ("running jobs", running_jobs_policy.unwrap_or_default()),
+        ("usage", usage(&machine_time)),
+        ("cost", cost(&machine_time, pool.hourly_micros)),
     ]);
-    list.extend(pool.budgets.iter().map(|one| ("budget", budget::summary(one))));
-    list.push(("avoiding", pool_waste::avoided(pool)));
-    let mut out = facts(&list);
+    fields.extend(pool.budgets.iter().map(|pool_budget| ("budget", budget::summary(pool_budget))));
+    fields.push(("avoiding", pool_waste::avoided(pool)));
+    let mut out = facts(&fields);
     for (problem, fix) in obstacles(name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");
     }
@@ -151,17 +158,18 @@ pub fn describe(name: &str, pool: &v1::ManagedPool) -> String {
     out + &unknown_vms(&settings.provider, &pool.unknown_vms) + &errors(&pool.errors)
 }
 
+/// How long a machine is kept for data that exists only there; `None` if there is no limit.
 pub(crate) fn keep_ms(settings: &v1::Provisioning) -> Option<u64> {
     settings.keep_limit?.for_ms
 }
 
-/// Machine-hours, and their shares.
+/// The total machine-hours, and the percentages that were busy, idle and booting.
 fn usage(time: &v1::MachineTime) -> String {
     if time.total_ms == 0 {
         return "0 machine-hours".into();
     }
-    let total = u128::from(time.total_ms);
-    let percent = |ms: u64| (u128::from(ms) * 100 + total / 2) / total;
+    let total_ms = u128::from(time.total_ms);
+    let percent = |ms: u64| (u128::from(ms) * 100 + total_ms / 2) / total_ms;
     format!(
         "{} machine-hours: {}% busy, {}% idle, {}% booting",
         hours(time.total_ms),
@@ -198,57 +206,63 @@ pub fn no_provider(pool: &v1::ManagedPool) -> Option<(String, String)> {
     Some((problem, "start `yard provider` for this service; see `yard service ls`".into()))
 }
 
-/// The problem and the fix if the pool with this name orders nothing for some time, because its
-/// circuit breaker is open or its budget is exhausted.
+/// The problem and the fix if pool `name` currently orders no machines, because its circuit breaker
+/// is open or its budget is exhausted.
 pub fn pause(name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {
     let is_stopped = pool.waste.as_ref().is_some_and(|waste| waste.stopped);
-    let is_open = is_stopped || pool.paused_for_ms.is_some();
-    let breaker = || pool_waste::circuit_breaker(name, pool).filter(|_| is_open);
+    let is_breaker_open = is_stopped || pool.paused_for_ms.is_some();
+    let breaker = || pool_waste::circuit_breaker(name, pool).filter(|_| is_breaker_open);
     let Finding { problem, fix } = exhausted_budgets(pool).next().or_else(breaker)?;
     Some((problem, fix))
 }
 
 fn exhausted_budgets(pool: &v1::ManagedPool) -> impl Iterator<Item = Finding> {
-    let exhausted = pool.budgets.iter().filter(|one| one.level() == v1::BudgetLevel::Exhausted);
-    exhausted.map(|one| {
-        finding(budget::exhausted(one), budget::raise_hint(&one.key.clone().unwrap_or_default()))
+    let exhausted =
+        pool.budgets.iter().filter(|pool_budget| pool_budget.level() == v1::BudgetLevel::Exhausted);
+    exhausted.map(|pool_budget| {
+        finding(
+            budget::exhausted(pool_budget),
+            budget::raise_hint(&pool_budget.key.clone().unwrap_or_default()),
+        )
     })
 }
 
-/// Everything that keeps the pool with this name from getting machines, each with its fix.
+/// Every problem that prevents pool `name` from getting machines, each with its fix.
 pub fn obstacles(name: &str, pool: &v1::ManagedPool) -> Vec<(String, String)> {
-    let backoff = |it: &v1::OfferingBackoff| {
-        let error = it.error.as_ref().map(vm::provider_error).unwrap_or_default();
+    let describe_backoff = |backoff: &v1::OfferingBackoff| {
+        let error = backoff.error.as_ref().map(vm::provider_error).unwrap_or_default();
         let problem = format!(
             "backing off from {} for {} after {}: {error}",
-            vm::offering(&it.shape, &it.zone) + if it.fallback { " (on demand)" } else { "" },
-            text::duration(it.for_ms),
-            text::count(it.failures.into(), "failed order")
+            vm::offering(&backoff.shape, &backoff.zone)
+                + if backoff.fallback { " (on demand)" } else { "" },
+            text::duration(backoff.for_ms),
+            text::count(backoff.failures.into(), "failed order")
         );
-        let first = match it.error.as_ref().map(v1::ProviderError::kind) {
+        let remedy = match backoff.error.as_ref().map(v1::ProviderError::kind) {
             Some(v1::ProviderErrorKind::Capacity) => "wait, or add a --zone or --shape",
             Some(v1::ProviderErrorKind::Quota) => "raise the cloud's quota, or add a --shape",
             Some(_) | None => "check the settings of the pool and the provider",
         };
-        (problem, format!("{first}; `yard pool set {name} --reset-backoff` retries now"))
+        (problem, format!("{remedy}; `yard pool set {name} --reset-backoff` retries now"))
     };
     let findings = exhausted_budgets(pool)
         .chain(pool_waste::findings(name, pool))
         .chain(pool_waste::image_faults(name, pool));
-    let general = no_provider(pool).into_iter().chain(findings.map(|one| (one.problem, one.fix)));
-    general.chain(pool.backoffs.iter().map(backoff)).collect()
+    let findings = findings.map(|Finding { problem, fix }| (problem, fix));
+    let pool_problems = no_provider(pool).into_iter().chain(findings);
+    pool_problems.chain(pool.backoffs.iter().map(describe_backoff)).collect()
 }
 
 fn unknown_vms(provider: &str, names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
     }
-    let shown = one_line(&names[..names.len().min(SHOWN_MAX)].join(" "));
-    let more = if names.len() > SHOWN_MAX { " ..." } else { "" };
+    let shown_names = one_line(&names[..names.len().min(SHOWN_MAX)].join(" "));
+    let ellipsis = if names.len() > SHOWN_MAX { " ..." } else { "" };
     format!(
         "provider {provider} has {} with this cluster's tag, for example from before a restore: \
-         {shown}{more}\n  fix: unknown VMs are not deleted automatically; copy what you need \
-         from them, and run `yard machine rm NAME --force`\n",
+         {shown_names}{ellipsis}\n  fix: unknown VMs are not deleted automatically; copy what \
+         you need from them, and run `yard machine rm NAME --force`\n",
         text::count(names.len() as u64, "unknown VM")
     )
 }
@@ -263,10 +277,11 @@ fn errors(errors: &[v1::MachineError]) -> String {
     if errors.is_empty() {
         return String::new();
     }
-    let shown = &errors[errors.len().saturating_sub(SHOWN_MAX)..];
-    let lines = shown.iter().map(|it| {
-        let times = if it.count > 1 { format!(" ({} times)", it.count) } else { String::new() };
-        format!("  {}  {}{times}\n", text::moment(it.wall_ms), error(it))
+    let recent_errors = &errors[errors.len().saturating_sub(SHOWN_MAX)..];
+    let lines = recent_errors.iter().map(|failure| {
+        let repetitions =
+            if failure.count > 1 { format!(" ({} times)", failure.count) } else { String::new() };
+        format!("  {}  {}{repetitions}\n", text::moment(failure.wall_ms), error(failure))
     });
     let title = "recent errors (`yard machine show MACHINE` prints the boot log):\n";
     std::iter::once(title.to_string()).chain(lines).collect()

@@ -8,60 +8,64 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, TaskMetrics};
 
-/// Metric columns of a table for people, unless it is wide.
+/// The number of metric columns that a table shows without `-o wide`.
 pub const COLUMNS_SHOWN: usize = 6;
-/// Metric columns of any table. JSON has all values.
+/// The limit on the metric columns of any table. JSON has all values.
 pub const COLUMNS_MAX: usize = 1_000;
+/// The number of distinct warnings that are shown.
 const WARNINGS_SHOWN: usize = 8;
+/// The number of metrics in the `METRICS` column of `ls -o wide`.
+const BRIEF_METRICS_SHOWN: usize = 3;
 
-/// A value with about four significant digits.
+/// Formats a value with about four significant digits.
 #[must_use]
 pub fn number(value: f64) -> String {
-    let trim = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_string();
+    let trim_zeros = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_string();
     match value.abs() {
         0.0 | 1e3..1e9 => format!("{value:.0}"),
-        size @ 1e-3..1e3 => {
-            trim(&format!("{value:.*}", (3.0 - size.log10().floor()).max(1.0) as usize))
+        magnitude @ 1e-3..1e3 => {
+            let decimals = (3.0 - magnitude.log10().floor()).max(1.0) as usize;
+            trim_zeros(&format!("{value:.decimals$}"))
         }
         _ => match format!("{value:.3e}").split_once('e') {
-            Some((digits, exponent)) => format!("{}e{exponent}", trim(digits)),
+            Some((digits, exponent)) => format!("{}e{exponent}", trim_zeros(digits)),
             None => exact(value),
         },
     }
 }
 
-/// A value that Python's `float` and JavaScript's `Number` read back unchanged.
+/// Formats a value so that Python's `float` and JavaScript's `Number` parse it without loss.
 pub(crate) fn exact(value: f64) -> String {
     format!("{value:?}").replace("inf", "Infinity")
 }
 
-/// A row per point.
+/// A table with a row for each point of each series.
 #[must_use]
-pub fn points(series: &[MetricSeries]) -> Listing {
-    let row = |of: &MetricSeries, point: &MetricPoint| Row {
+pub fn points(all_series: &[MetricSeries]) -> Listing {
+    let row = |series: &MetricSeries, point: &MetricPoint| Row {
         cells: vec![
-            of.task.to_string(),
-            of.attempt.to_string(),
-            of.rank.to_string(),
-            of.name.clone(),
+            series.task.to_string(),
+            series.attempt.to_string(),
+            series.rank.to_string(),
+            series.name.clone(),
             point.step.to_string(),
             point.wall_ms.to_string(),
             exact(point.value),
         ],
-        value: to_value(json::MetricPoint::new(of, point)),
+        value: to_value(json::MetricPoint::new(series, point)),
         ..Row::default()
     };
     Listing {
         kind: "MetricPoint",
         columns: ["TASK", "ATTEMPT", "RANK", "NAME", "STEP", "WALL_MS", "VALUE"].map(column).into(),
-        rows: series
+        rows: all_series
             .iter()
-            .flat_map(|of| of.points.iter().map(move |point| row(of, point)))
+            .flat_map(|series| series.points.iter().map(move |point| row(series, point)))
             .collect(),
     }
 }
 
-/// Such as `400/1000 (40%)` or `step 400`.
+/// A task's progress, such as `400/1000 (40%)` or `step 400`; empty if it has reported no metrics.
 #[must_use]
 pub fn progress(task: &TaskMetrics) -> String {
     match (task.step, task.total_steps.filter(|total| *total > 0)) {
@@ -73,21 +77,23 @@ pub fn progress(task: &TaskMetrics) -> String {
     }
 }
 
-/// Puts first what people look for first.
+/// A sort key that puts `loss` first, then other common quality metrics, then the rest.
 fn prominence(name: &str) -> (bool, bool) {
     let name = name.to_lowercase();
-    (
-        name != "loss",
-        !["loss", "acc", "f1", "score", "reward"].iter().any(|word| name.contains(word)),
-    )
+    let is_loss = name == "loss";
+    let is_quality_metric =
+        ["loss", "acc", "f1", "score", "reward"].iter().any(|word| name.contains(word));
+    (!is_loss, !is_quality_metric)
 }
 
-/// Such as `loss=0.31 accuracy=0.9 (2 more)`.
+/// The latest values of a task's `count` most important metrics, such as `loss=0.31 accuracy=0.9 (2
+/// more)`.
 #[must_use]
 pub fn brief(task: &TaskMetrics, count: usize) -> String {
     let mut values: Vec<&MetricValue> = task.values.iter().collect();
-    values.sort_by_key(|it| prominence(&it.name));
-    let shown = values.iter().take(count).map(|it| format!("{}={}", it.name, number(it.value)));
+    values.sort_by_key(|metric| prominence(&metric.name));
+    let shown =
+        values.iter().take(count).map(|metric| format!("{}={}", metric.name, number(metric.value)));
     let more = (values.len() > count).then(|| format!("({} more)", values.len() - count));
     shown.chain(more).collect::<Vec<_>>().join(" ")
 }
@@ -102,82 +108,93 @@ pub fn add_brief_columns(listing: &mut Listing, tasks: &[Option<&TaskMetrics>]) 
     listing.columns.extend(["PROGRESS", "METRICS"].map(|title| column(title).wide()));
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let task = task.filter(|task| !task.values.is_empty());
-        row.cells
-            .extend(task.map_or([NONE; 2].map(String::from), |it| [progress(it), brief(it, 3)]));
+        row.cells.extend(match task {
+            Some(task) => [progress(task), brief(task, BRIEF_METRICS_SHOWN)],
+            None => [NONE; 2].map(String::from),
+        });
     }
 }
 
-/// The names of all metrics, the most prominent first.
+/// The distinct names of the tasks' metrics, with the loss and other quality metrics first.
 #[must_use]
 pub fn names<'a>(tasks: &[Option<&'a TaskMetrics>]) -> Vec<&'a str> {
-    let all = tasks.iter().flatten().flat_map(|task| &task.values).map(|it| it.name.as_str());
-    let mut names = Vec::from_iter(all.collect::<BTreeSet<_>>());
+    let metrics = tasks.iter().flatten().flat_map(|task| &task.values);
+    let distinct_names: BTreeSet<&str> = metrics.map(|metric| metric.name.as_str()).collect();
+    let mut names = Vec::from_iter(distinct_names);
     names.sort_by_key(|name| prominence(name));
     names
 }
 
+/// The latest value of the metric `name`. A task's values are sorted by name.
 fn value_of(task: Option<&TaskMetrics>, name: &str) -> Option<f64> {
     let values = &task?.values;
-    Some(values[values.binary_search_by(|it| it.name.as_str().cmp(name)).ok()?].value)
+    let index = values.binary_search_by(|metric| metric.name.as_str().cmp(name)).ok()?;
+    Some(values[index].value)
 }
 
-/// Inserts a column per name at a position. `tasks` has an entry per row.
+/// Inserts a column for each metric in `names`, starting at `column_index`. `tasks` has an entry
+/// per row.
 pub fn add_columns(
     listing: &mut Listing,
-    at: usize,
+    column_index: usize,
     names: &[&str],
     tasks: &[Option<&TaskMetrics>],
     format: Format,
 ) {
     let title = |name: &str| {
-        if listing.columns.iter().any(|it| it.title.eq_ignore_ascii_case(name)) {
+        if listing.columns.iter().any(|existing| existing.title.eq_ignore_ascii_case(name)) {
             format!("metrics.{name}")
         } else {
             name.into()
         }
     };
     let columns: Vec<_> = names.iter().map(|name| column(title(name)).right()).collect();
-    listing.columns.splice(at..at, columns);
+    listing.columns.splice(column_index..column_index, columns);
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let cell = |name: &&str| match format {
             Format::Csv => value_of(*task, name).map(exact).unwrap_or_default(),
             _ => value_of(*task, name).map_or(NONE.into(), number),
         };
-        row.cells.splice(at..at, names.iter().map(cell));
+        row.cells.splice(column_index..column_index, names.iter().map(cell));
         add_json(&mut row.value, *task);
     }
 }
 
-/// Sorts the rows by a metric. Those without a finite value come last, in either direction.
+/// Sorts the rows by the metric `name`. Rows without a finite value come last, in either direction.
+/// `tasks` has an entry per row.
 pub fn sort(listing: &mut Listing, tasks: &[Option<&TaskMetrics>], name: &str, descending: bool) {
-    let key = |task: &Option<&TaskMetrics>| {
+    let sort_key = |task: &Option<&TaskMetrics>| {
         let value = value_of(*task, name).filter(|value| value.is_finite());
         value.map_or(f64::INFINITY, |value| if descending { -value } else { value })
     };
-    let mut rows: Vec<_> = tasks.iter().map(key).zip(listing.rows.drain(..)).collect();
-    rows.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let mut rows: Vec<_> = tasks.iter().map(sort_key).zip(listing.rows.drain(..)).collect();
+    rows.sort_by(|(left_key, _), (right_key, _)| left_key.total_cmp(right_key));
     listing.rows = rows.into_iter().map(|(_, row)| row).collect();
 }
 
-/// The first few distinct warnings of tasks.
+/// The first few distinct warnings of the tasks. A warning that only some tasks have names the
+/// first of them.
 pub fn warnings<'a>(tasks: impl IntoIterator<Item = &'a TaskMetrics>) -> Vec<String> {
-    let mut all = BTreeMap::<&String, Vec<_>>::new();
-    let mut count = 0;
+    let mut tasks_by_warning = BTreeMap::<&String, Vec<_>>::new();
+    let mut task_count = 0;
     for task in tasks {
-        task.warnings.iter().for_each(|text| all.entry(text).or_default().push(task));
-        count += 1;
+        for warning in &task.warnings {
+            tasks_by_warning.entry(warning).or_default().push(task);
+        }
+        task_count += 1;
     }
-    let line = |(text, tasks): (&String, Vec<&TaskMetrics>)| {
-        let field = if text.starts_with("batch") { "" } else { "metrics: " };
-        let TaskMetrics { job_id, task, .. } = tasks[0];
-        let scope = match tasks.len() {
-            all if all == count => String::new(),
+    let line = |(warning, affected_tasks): (&String, Vec<&TaskMetrics>)| {
+        // Warnings about batch scoring already begin with their job field.
+        let field_prefix = if warning.starts_with("batch") { "" } else { "metrics: " };
+        let TaskMetrics { job_id, task, .. } = affected_tasks[0];
+        let scope = match affected_tasks.len() {
+            count if count == task_count => String::new(),
             1 => format!(" (in {job_id}[{task}])"),
-            some => format!(" (in {job_id}[{task}] and {} more)", some - 1),
+            count => format!(" (in {job_id}[{task}] and {} more)", count - 1),
         };
-        format!("{field}{}{scope}", crate::text::harmless(text))
+        format!("{field_prefix}{}{scope}", crate::text::harmless(warning))
     };
-    all.into_iter().take(WARNINGS_SHOWN).map(line).collect()
+    tasks_by_warning.into_iter().take(WARNINGS_SHOWN).map(line).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Messages of the API as rows, objects and text. Pure: messages in, texts out.
+//! Formats API messages as table rows, JSON and text. The functions do no I/O.
 
 pub mod access;
 pub mod admin;
@@ -77,22 +77,23 @@ pub fn stamp(stamp: Option<&v1::Stamp>) -> Value {
     to_value(stamp.map(json::Stamp::from))
 }
 
-/// A horizontal bar for a part of a whole, as the last column of a table.
+/// A horizontal bar whose length is proportional to `part / whole`, for the last column of a table.
 fn bar(part: u64, whole: u64) -> String {
     const COLUMNS: u128 = 20;
     let length = (u128::from(part) * COLUMNS + u128::from(whole / 2)).checked_div(whole.into());
     "█".repeat(length.unwrap_or(0).min(COLUMNS) as usize)
 }
 
-/// Lines `NAME   value` of one thing; those without a value are left out.
-pub fn facts(list: &[(&str, String)]) -> String {
-    let shown = list.iter().filter(|(_, value)| !value.is_empty());
-    let width = shown.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let value = |text: &str| crate::text::harmless(text).replace('\n', " ");
-    shown.map(|(name, text)| format!("{name:width$}  {}\n", value(text))).collect()
+/// Formats an object's fields as aligned `NAME   value` lines. Fields with an empty value are
+/// omitted.
+pub fn facts(fields: &[(&str, String)]) -> String {
+    let shown_fields = fields.iter().filter(|(_, value)| !value.is_empty());
+    let width = shown_fields.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
+    let sanitize = |text: &str| crate::text::harmless(text).replace('\n', " ");
+    shown_fields.map(|(name, text)| format!("{name:width$}  {}\n", sanitize(text))).collect()
 }
 
-/// What a server says, a line each.
+/// Joins messages from a server, one per line, without their control characters and line breaks.
 pub fn lines_of(lines: &[String]) -> String {
     lines.iter().map(|line| crate::text::harmless(line).replace('\n', " ") + "\n").collect()
 }

@@ -1,66 +1,68 @@
-//! Volumes on machines, as people and machines read of them.
+//! The status of the volumes that are mounted on nodes, as text.
 
 use super::report::Block;
 use crate::text::{self, harmless};
 use std::fmt::Write;
 use yard_proto::v1;
 
-/// The volumes of a node, a line each. `now_ms`: its time, in milliseconds since 1970.
-pub(super) fn lines(mounts: &[v1::MountFacts], now_ms: u64) -> String {
+/// A line for each volume of a node. `now_wall_ms` is the time by the node's clock.
+pub(super) fn lines(mounts: &[v1::MountFacts], now_wall_ms: u64) -> String {
     let mut out = String::new();
-    for one in mounts {
-        let state = match one.problem.as_str() {
-            "" if one.bytes == 0 => String::new(),
+    for mount in mounts {
+        let state = match mount.problem.as_str() {
+            "" if mount.bytes == 0 => String::new(),
             "" => {
-                format!(", {} of {} free", text::bytes(one.free_bytes), text::bytes(one.bytes))
+                format!(", {} of {} free", text::bytes(mount.free_bytes), text::bytes(mount.bytes))
             }
-            problem => format!(" {problem}, for {}", span(one, now_ms)),
+            problem => format!(" {problem}, for {}", span(mount, now_wall_ms)),
         };
-        let mut jobs: Vec<u64> = one.uses.iter().map(|one| one.job_id).collect();
-        jobs.sort_unstable();
-        jobs.dedup();
-        let jobs = match jobs[..] {
+        let mut job_ids: Vec<u64> = mount.uses.iter().map(|mount_use| mount_use.job_id).collect();
+        job_ids.sort_unstable();
+        job_ids.dedup();
+        let jobs = match job_ids[..] {
             [] => ", not in use".into(),
             [job] => format!(", job {job}"),
-            _ => format!(", {} jobs", jobs.len()),
+            _ => format!(", {} jobs", job_ids.len()),
         };
-        let line = format!("volume  {} {}{state}{jobs}", one.kind, one.source);
+        let line = format!("volume  {} {}{state}{jobs}", mount.kind, mount.source);
         let _ = writeln!(out, "{}", harmless(&line));
     }
     out
 }
 
-/// What a job waits for: `/data: 10.0.0.4:/sets does not answer on n1, for 40s`.
-pub(super) fn away(mounts: &[v1::MountFacts], now_ms: u64) -> Vec<Block> {
+/// A line for each unavailable volume that a job waits for, such as `/data: 10.0.0.4:/sets does not
+/// answer on n1, for 40s`.
+pub(super) fn away(mounts: &[v1::MountFacts], now_wall_ms: u64) -> Vec<Block> {
     let mut out = Vec::new();
-    for one in mounts {
-        let paths: Vec<&str> = one.uses.iter().map(|one| one.path.as_str()).collect();
+    for mount in mounts {
+        let paths: Vec<&str> = mount.uses.iter().map(|mount_use| mount_use.path.as_str()).collect();
         let paths = paths.join(", ");
-        let span = span(one, now_ms);
-        let line = format!("{paths}: {} {} on {}, for {span}", one.source, one.problem, one.node);
+        let duration = span(mount, now_wall_ms);
+        let v1::MountFacts { source, problem, node, .. } = mount;
+        let line = format!("{paths}: {source} {problem} on {node}, for {duration}");
         out.push(Block::Detail(harmless(&line)));
     }
     out
 }
 
-fn span(mount: &v1::MountFacts, now_ms: u64) -> String {
-    text::duration(now_ms.saturating_sub(mount.since_wall_ms))
+fn span(mount: &v1::MountFacts, now_wall_ms: u64) -> String {
+    text::duration(now_wall_ms.saturating_sub(mount.since_wall_ms))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn mount(problem: &str, jobs: &[u64]) -> v1::MountFacts {
-        let one = |job: &u64| v1::MountUse {
-            job_id: *job,
+    fn mount(problem: &str, job_ids: &[u64]) -> v1::MountFacts {
+        let mount_use = |job_id: &u64| v1::MountUse {
+            job_id: *job_id,
             path: "/data".into(),
             ..v1::MountUse::default()
         };
         v1::MountFacts {
             kind: "nfs".into(),
             source: "nas:/sets".into(),
-            uses: jobs.iter().map(one).collect(),
+            uses: job_ids.iter().map(mount_use).collect(),
             bytes: 4 << 40,
             free_bytes: 1 << 40,
             problem: problem.into(),

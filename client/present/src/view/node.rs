@@ -7,8 +7,10 @@ use crate::text::{self, NONE};
 use serde_json::Value;
 use yard_proto::v1;
 
-/// The width of the capability list, so that a line with its key fits in 100 columns.
+/// The width of the capability list, so that a line with its label fits in 100 columns.
 const CAPABILITY_COLUMNS: usize = 90;
+/// The index of the `STATE` column in [`listing`].
+const STATE_COLUMN: usize = 1;
 
 /// Nodes as a list.
 pub fn listing(nodes: &[v1::Node]) -> Listing {
@@ -33,15 +35,15 @@ pub fn listing(nodes: &[v1::Node]) -> Listing {
 
 fn row(node: &v1::Node) -> Row {
     let (cpus, memory) = match (&node.used, &node.amounts) {
-        (Some(used), Some(all)) => (
+        (Some(used), Some(total)) => (
             format!(
                 "{}/{}",
-                text::cpus(all.cpu_milli - used.cpu_milli.min(all.cpu_milli)),
-                text::cpus(all.cpu_milli)
+                text::cpus(total.cpu_milli - used.cpu_milli.min(total.cpu_milli)),
+                text::cpus(total.cpu_milli)
             ),
-            text::bytes(all.memory_bytes),
+            text::bytes(total.memory_bytes),
         ),
-        (None, Some(all)) => (text::cpus(all.cpu_milli), text::bytes(all.memory_bytes)),
+        (None, Some(total)) => (text::cpus(total.cpu_milli), text::bytes(total.memory_bytes)),
         (_, None) => (NONE.into(), NONE.into()),
     };
     let cells = vec![
@@ -66,52 +68,63 @@ fn row(node: &v1::Node) -> Row {
         Ok(v1::NodeState::Lost) => Tone::Bad,
         Ok(v1::NodeState::Removed | v1::NodeState::Unspecified) | Err(_) => Tone::Dim,
     };
-    Row { cells, value: value(node), name: node.name.clone(), tones: vec![(1, tone)] }
+    Row { cells, value: value(node), name: node.name.clone(), tones: vec![(STATE_COLUMN, tone)] }
 }
 
+/// The `REASON` cell: the node's conditions, followed by the most informative cause.
 fn conditions(node: &v1::Node) -> String {
-    let words: Vec<String> =
+    let names: Vec<String> =
         node.conditions.iter().map(|condition| text::node_condition(*condition)).collect();
-    // What is wrong with it, or why somebody drained it, says more than a notice.
-    let has_notice_alone = node.conditions == [v1::NodeCondition::Notice as i32];
-    match (words.is_empty(), &node.drain) {
-        (true, _) => NONE.into(),
-        (false, _) if has_notice_alone => {
-            let name = node.notice.as_ref().map(|notice| notice.name.as_str());
-            format!("{}: {}", words.join(","), text::harmless(name.unwrap_or_default()))
+    if names.is_empty() {
+        return NONE.into();
+    }
+    let names = names.join(",");
+    // A cloud's notice is named only if it is the sole condition, since a health problem or the
+    // reason for a drain is more informative.
+    let has_only_notice = node.conditions == [v1::NodeCondition::Notice as i32];
+    match &node.drain {
+        _ if has_only_notice => {
+            let notice_name = node.notice.as_ref().map(|notice| notice.name.as_str());
+            format!("{names}: {}", text::harmless(notice_name.unwrap_or_default()))
         }
-        (false, None) if node.conditions.contains(&v1::NodeCondition::Unwell.into()) => {
-            let bars = |one: &v1::HealthCondition| one.bars() == v1::Bars::Node;
-            format!("{}: {}", words.join(","), kinds(&node.health, bars))
+        None if node.conditions.contains(&v1::NodeCondition::Unwell.into()) => {
+            let blocks_node = |condition: &v1::HealthCondition| condition.bars() == v1::Bars::Node;
+            format!("{names}: {}", kinds(&node.health, blocks_node))
         }
-        (false, None) if node.cordon.is_some() => {
+        None if node.cordon.is_some() => {
             let reason = node.cordon.as_ref().map(|cordon| cordon.reason.as_str());
-            format!("{}: {}", words.join(","), reason.unwrap_or_default())
+            format!("{names}: {}", reason.unwrap_or_default())
         }
-        (false, Some(drain)) if !drain.reason.is_empty() => {
-            format!("{}: {}", words.join(","), drain.reason)
-        }
-        (false, _) => words.join(","),
+        Some(drain) if !drain.reason.is_empty() => format!("{names}: {}", drain.reason),
+        Some(_) | None => names,
     }
 }
 
-/// Kinds of conditions, each once.
-fn kinds(all: &[v1::HealthCondition], wanted: impl Fn(&v1::HealthCondition) -> bool) -> String {
-    let mut kinds: Vec<String> =
-        all.iter().filter(|one| wanted(one)).map(|one| text::condition_kind(one.kind)).collect();
+/// The kinds of the health conditions that satisfy `is_included`, without consecutive duplicates.
+fn kinds(
+    health: &[v1::HealthCondition],
+    is_included: impl Fn(&v1::HealthCondition) -> bool,
+) -> String {
+    let mut kinds: Vec<String> = health
+        .iter()
+        .filter(|condition| is_included(condition))
+        .map(|condition| text::condition_kind(condition.kind))
+        .collect();
     kinds.dedup();
     if kinds.is_empty() { NONE.into() } else { kinds.join(",") }
 }
 
+/// The age of the node's last heartbeat, and the coordinator that relays its control stream, if
+/// any.
 fn seen(node: &v1::Node) -> String {
     let ago = node.silent_ms.map_or(NONE.into(), |ms| format!("{} ago", text::duration(ms)));
     match node.through_member_id {
-        Some(member) => format!("{ago} through m{member}"),
+        Some(member_id) => format!("{ago} through m{member_id}"),
         None => ago,
     }
 }
 
-/// Models with their counts: `2 h100, 6 h200`.
+/// The node's GPU models with their counts, such as `2 h100, 6 h200`.
 fn models(node: &v1::Node) -> String {
     let mut counts = std::collections::BTreeMap::new();
     for gpu in &node.gpus {
@@ -127,9 +140,9 @@ pub fn value(node: &v1::Node) -> Value {
     to_value(json::Node::from(node))
 }
 
-/// One node for people.
+/// Describes one node for `yard node show`, without its inventory.
 pub fn describe(node: &v1::Node) -> String {
-    let amount = |amounts: &Option<v1::ResourceAmounts>| match amounts {
+    let format_amounts = |amounts: &Option<v1::ResourceAmounts>| match amounts {
         None => String::new(),
         Some(amounts) => format!(
             "{} CPUs, {} memory, {} disk",
@@ -141,24 +154,24 @@ pub fn describe(node: &v1::Node) -> String {
     let labels: Vec<String> =
         node.labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
     let jobs: Vec<String> = node.job_ids.iter().map(u64::to_string).collect();
-    let mut capabilities = capability_lines(node).into_iter();
-    let first_capabilities = capabilities.next().unwrap_or_default();
+    let mut remaining_capability_lines = capability_lines(node).into_iter();
+    let first_capability_line = remaining_capability_lines.next().unwrap_or_default();
     let mut out = facts(&[
         ("node", format!("{} (id {})", node.name, node.id)),
         ("state", text::node_state(node.state)),
         ("reason", conditions(node).trim_matches('-').to_string()),
         ("pool", node.pool.clone()),
-        ("has", amount(&node.amounts)),
-        ("used", amount(&node.used)),
+        ("has", format_amounts(&node.amounts)),
+        ("used", format_amounts(&node.used)),
         ("labels", labels.join(" ")),
         ("address", node.address.clone()),
         ("agent", node.agent_version.clone()),
         ("seen", seen(node).trim_matches('-').to_string()),
         ("jobs", jobs.join(" ")),
         ("setup", super::setup::node_line(node)),
-        ("can", first_capabilities),
+        ("can", first_capability_line),
     ]);
-    out.push_str(&continue_last_fact(&out, capabilities));
+    out.push_str(&continue_last_fact(&out, remaining_capability_lines));
     for gpu in &node.gpus {
         let health = match (gpu.held_back, gpu.healthy) {
             (true, _) => ", held back",
@@ -182,49 +195,53 @@ pub fn describe(node: &v1::Node) -> String {
     out.push_str(&health_lines(node));
     for spare in &node.spares {
         let job = spare.job_id;
-        let held = amount(&spare.amounts);
+        let reserved = format_amounts(&spare.amounts);
         out.push_str(&format!(
-            "hot spare of job {job}, which reserves {held} and runs nothing here\n"
+            "hot spare of job {job}, which reserves {reserved} and runs nothing here\n"
         ));
     }
     for job in &node.reserved_for_job_ids {
         out.push_str(&format!("reserved for job {job}, which lost nodes: yard why {job}\n"));
     }
-    for left in &node.leftovers {
-        let doubt = if left.in_doubt {
+    for leftover in &node.leftovers {
+        let status = if leftover.in_doubt {
             "in doubt: its processes may still be running"
         } else {
             "not reaped yet"
         };
-        out.push_str(&format!("leftover of job {}, {doubt}\n", left.job_id));
+        out.push_str(&format!("leftover of job {}, {status}\n", leftover.job_id));
     }
     out
 }
 
-/// Further lines for the last of some facts, aligned with its value.
-fn continue_last_fact(facts: &str, lines: impl Iterator<Item = String>) -> String {
-    let last = facts.lines().last().unwrap_or_default();
-    let value = last.split_once(' ').map_or("", |(_, value)| value.trim_start());
-    let indent = " ".repeat(last.len() - value.len());
+/// Indents `lines` so that they continue the value of the last `NAME   value` line in `fields`.
+fn continue_last_fact(fields: &str, lines: impl Iterator<Item = String>) -> String {
+    let last_field = fields.lines().last().unwrap_or_default();
+    let value = last_field.split_once(' ').map_or("", |(_, value)| value.trim_start());
+    let indent = " ".repeat(last_field.len() - value.len());
     lines.map(|line| indent.clone() + &line + "\n").collect()
 }
 
 /// The agent's capabilities, wrapped, then each missing one with its reason on a line of its own.
 fn capability_lines(node: &v1::Node) -> Vec<String> {
-    let described = |one: &v1::NodeCapability| match (one.lacks.as_str(), one.found.as_str()) {
-        ("", "") => one.name.clone(),
-        ("", found) => format!("{} ({found})", one.name),
-        (lacks, _) => format!("not {}: {lacks}", one.name),
+    let describe_capability = |capability: &v1::NodeCapability| {
+        let name = &capability.name;
+        match (capability.lacks.as_str(), capability.found.as_str()) {
+            ("", "") => name.clone(),
+            ("", programs) => format!("{name} ({programs})"),
+            (reason, _) => format!("not {name}: {reason}"),
+        }
     };
     let (present, missing): (Vec<_>, Vec<_>) =
-        node.capabilities.iter().partition(|one| one.lacks.is_empty());
-    let present: Vec<String> = present.into_iter().map(described).collect();
+        node.capabilities.iter().partition(|capability| capability.lacks.is_empty());
+    let present: Vec<String> = present.into_iter().map(describe_capability).collect();
     let mut lines = wrap(&present.join("; "));
-    lines.extend(missing.into_iter().flat_map(|one| wrap(&described(one))));
+    lines.extend(missing.into_iter().flat_map(|capability| wrap(&describe_capability(capability))));
     lines
 }
 
-/// Breaks a text at spaces into lines of [`CAPABILITY_COLUMNS`]. A longer word is not split.
+/// Breaks a text at spaces into lines of at most [`CAPABILITY_COLUMNS`] characters. A longer word
+/// is not split.
 fn wrap(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text::harmless(text).split_whitespace() {
@@ -239,63 +256,77 @@ fn wrap(text: &str) -> Vec<String> {
     lines
 }
 
-/// What a machine has less of than its jobs hold, since a disk shrank or memory was taken from it.
+/// Describes the resources of which a node has less than its jobs hold, for example because its
+/// disk shrank or memory was removed. `None` if there are no such resources.
 pub fn shortage(node: &v1::Node) -> Option<String> {
-    let has = node.amounts.as_ref()?;
-    let held = node.used.as_ref()?;
-    let parts = [
-        ("CPUs", has.cpu_milli, held.cpu_milli, text::cpus as fn(u64) -> String),
-        ("memory", has.memory_bytes, held.memory_bytes, text::bytes),
-        ("disk", has.disk_bytes, held.disk_bytes, text::bytes),
+    let total = node.amounts.as_ref()?;
+    let allocated = node.used.as_ref()?;
+    let resources = [
+        ("CPUs", total.cpu_milli, allocated.cpu_milli, text::cpus as fn(u64) -> String),
+        ("memory", total.memory_bytes, allocated.memory_bytes, text::bytes),
+        ("disk", total.disk_bytes, allocated.disk_bytes, text::bytes),
     ];
-    let short = parts.into_iter().filter(|(_, has, held, _)| has < held);
-    let short: Vec<String> = short
-        .map(|(what, has, held, text)| format!("{} of the {} {what}", text(has), text(held)))
+    let shortages: Vec<String> = resources
+        .into_iter()
+        .filter(|(_, total, allocated, _)| total < allocated)
+        .map(|(name, total, allocated, format_amount)| {
+            format!("{} of the {} {name}", format_amount(total), format_amount(allocated))
+        })
         .collect();
-    let more = "running jobs continue, but no new job that needs this resource starts";
-    (!short.is_empty()).then(|| format!("has {} that jobs hold: {more}", short.join(" and ")))
+    let effect = "running jobs continue, but no new job that needs this resource starts";
+    (!shortages.is_empty())
+        .then(|| format!("has {} that jobs hold: {effect}", shortages.join(" and ")))
 }
 
-/// What is wrong, a line each: what, since when, why, and what it keeps from running.
+/// A line for each health condition, with its kind, start time, cause and effect on new jobs. Then
+/// a line for each GPU that an operator has drained.
 fn health_lines(node: &v1::Node) -> String {
     let mut out = String::new();
-    for one in &node.health {
-        let at = if one.gpu.is_empty() { String::new() } else { format!("  {}", one.gpu) };
-        let bars = match v1::Bars::try_from(one.bars) {
+    for condition in &node.health {
+        let gpu_suffix =
+            if condition.gpu.is_empty() { String::new() } else { format!("  {}", condition.gpu) };
+        let effect = match v1::Bars::try_from(condition.bars) {
             Ok(v1::Bars::Gpu) => ", accepts no new jobs on this GPU",
             Ok(v1::Bars::Node) => ", accepts no new jobs",
             Ok(v1::Bars::Nothing | v1::Bars::Unspecified) | Err(_) => "",
         };
-        let boot = if one.until_boot { ", until the node reboots" } else { "" };
-        let kind = text::condition_kind(one.kind);
-        let why = text::harmless(&one.why);
-        let since = match one.since_wall_ms {
+        let until_reboot = if condition.until_boot { ", until the node reboots" } else { "" };
+        let kind = text::condition_kind(condition.kind);
+        let reason = text::harmless(&condition.why);
+        let since = match condition.since_wall_ms {
             0 => String::new(),
-            since_ms => format!(" since {}", text::moment(since_ms)),
+            since_wall_ms => format!(" since {}", text::moment(since_wall_ms)),
         };
-        out.push_str(&format!("{kind}{since}: {why}{bars}{boot}{at}\n"));
+        out.push_str(&format!("{kind}{since}: {reason}{effect}{until_reboot}{gpu_suffix}\n"));
     }
-    for held in &node.held_back {
-        let why =
-            text::harmless(if held.reason.is_empty() { "no reason given" } else { &held.reason });
-        let since = text::moment(held.since_wall_ms);
-        out.push_str(&format!("held back since {since}: {why}  {}\n", held.gpu));
+    for drained_gpu in &node.held_back {
+        let reason = text::harmless(if drained_gpu.reason.is_empty() {
+            "no reason given"
+        } else {
+            &drained_gpu.reason
+        });
+        let since = text::moment(drained_gpu.since_wall_ms);
+        out.push_str(&format!("held back since {since}: {reason}  {}\n", drained_gpu.gpu));
     }
     out
 }
 
-/// One node with the facts of its machine, as `yard node show` prints it.
-pub fn details(answer: v1::GetNodeResponse) -> Item {
-    let value = to_value(json::NodeDetails::from(&answer));
-    let node = answer.node.unwrap_or_default();
-    let facts = answer.facts.as_ref();
-    let vm = answer.machine.as_ref().map(super::vm::of_node).unwrap_or_default();
-    let kept = match answer.kept_bytes {
+/// One node with its inventory, as `yard node show` prints it.
+pub fn details(response: v1::GetNodeResponse) -> Item {
+    let value = to_value(json::NodeDetails::from(&response));
+    let node = response.node.unwrap_or_default();
+    let inventory = response.facts.as_ref();
+    let vm_lines = response.machine.as_ref().map(super::vm::of_node).unwrap_or_default();
+    let cache_line = match response.kept_bytes {
         0 => String::new(),
         bytes => format!("has  {} of cached inputs, packages and job code\n", text::bytes(bytes)),
     };
-    let machine = facts.map(super::machine::describe).unwrap_or_default();
-    let text = describe(&node) + &vm + &super::lines_of(&answer.leaving) + &machine + &kept;
+    let inventory_lines = inventory.map(super::machine::describe).unwrap_or_default();
+    let text = describe(&node)
+        + &vm_lines
+        + &super::lines_of(&response.leaving)
+        + &inventory_lines
+        + &cache_line;
     Item::new("Node", node.name, value, text)
 }
 
@@ -344,32 +375,32 @@ mod tests {
             "n7,Up,Draining: new disk,default,1/2/1,56/64,512GiB,2,0.1.0,1s ago,7,,2 h100,-"
         );
         assert_eq!(value(&sample())["gpus"][1]["healthy"], false);
-        let around = v1::Node { through_member_id: Some(2), ..sample() };
-        let text = listing(std::slice::from_ref(&around)).render(Format::Csv);
+        let relayed = v1::Node { through_member_id: Some(2), ..sample() };
+        let text = listing(std::slice::from_ref(&relayed)).render(Format::Csv);
         assert!(text.contains(",1s ago through m2,"), "{text}");
-        assert_eq!(value(&around)["through_member"], 2);
+        assert_eq!(value(&relayed)["through_member"], 2);
     }
 
     #[test]
     fn what_its_agent_can_do_stands_with_what_it_lacks() {
-        let one = |name: &str, found: &str, lacks: &str| v1::NodeCapability {
+        let capability = |name: &str, found: &str, lacks: &str| v1::NodeCapability {
             name: name.into(),
             found: found.into(),
             lacks: lacks.into(),
         };
         let capabilities = vec![
-            one("launch", "", ""),
-            one("launch.mpi", "/usr/bin/mpirun", ""),
-            one("mount.blob", "", "install blobfuse2 or rclone"),
+            capability("launch", "", ""),
+            capability("launch.mpi", "/usr/bin/mpirun", ""),
+            capability("mount.blob", "", "install blobfuse2 or rclone"),
         ];
         let node = v1::Node { capabilities, ..sample() };
-        let described =
+        let expected =
             "can     launch; launch.mpi (/usr/bin/mpirun)\n        not mount.blob: install blob";
-        assert!(describe(&node).contains(described), "{}", describe(&node));
+        assert!(describe(&node).contains(expected), "{}", describe(&node));
         assert_eq!(value(&node)["capabilities"][1]["found"], "/usr/bin/mpirun");
 
-        let mut capabilities = vec![one("mount.nfs", "", ""); 100];
-        capabilities.push(one("image", "", &"reason ".repeat(40)));
+        let mut capabilities = vec![capability("mount.nfs", "", ""); 100];
+        capabilities.push(capability("image", "", &"reason ".repeat(40)));
         let text = describe(&v1::Node { capabilities, ..sample() });
         assert!(text.lines().all(|line| line.len() <= 100), "{text}");
         assert_eq!(text.matches("mount.nfs").count(), 100, "{text}");
@@ -380,13 +411,13 @@ mod tests {
         let amounts = |memory_bytes, disk_bytes| {
             Some(v1::ResourceAmounts { cpu_milli: 8_000, memory_bytes, disk_bytes })
         };
-        let node = |has, held| v1::Node { amounts: has, used: held, ..sample() };
+        let node = |total, allocated| v1::Node { amounts: total, used: allocated, ..sample() };
         assert_eq!(shortage(&node(amounts(8, 9), amounts(8, 9))), None);
         let shrunk = node(amounts(8 << 30, 300 << 20), amounts(1 << 30, 600 << 20));
-        let described = "has 300MiB of the 600MiB disk that jobs hold: running jobs continue, but \
+        let expected = "has 300MiB of the 600MiB disk that jobs hold: running jobs continue, but \
                          no new job that needs this resource starts";
-        assert_eq!(shortage(&shrunk).as_deref(), Some(described));
-        assert!(describe(&shrunk).contains(described));
+        assert_eq!(shortage(&shrunk).as_deref(), Some(expected));
+        assert!(describe(&shrunk).contains(expected));
     }
 
     #[test]

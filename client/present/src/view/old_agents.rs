@@ -6,47 +6,56 @@ use std::collections::BTreeMap;
 use yard_common::capability::{AGENT_FEATURES, version_numbers};
 use yard_proto::v1;
 
-/// Nodes that one finding names.
+/// The most nodes that one finding lists by name.
 const NAMES_MAX: usize = 16;
 
-/// One finding for each agent version that is older than `version`, that of the coordinators.
-/// Patch releases add no features, so they are not compared.
+/// One finding for each agent version that is older than `coordinator_version`. Patch releases add
+/// no features, so they are not compared.
 #[must_use]
-pub fn findings(nodes: &[v1::Node], version: &str) -> Vec<Finding> {
+pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
     let release = |version: &str| version_numbers(version).map(|[major, minor, _]| (major, minor));
-    let current = release(version);
-    let mut old: BTreeMap<(&str, Vec<&str>), Vec<&str>> = BTreeMap::new();
+    let coordinator_release = release(coordinator_version);
+    // The key is an agent version, and the features that those agents lack.
+    let mut node_names_by_version: BTreeMap<(&str, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for node in nodes {
-        let own = release(&node.agent_version);
-        if own.is_none() || own >= current {
+        let agent_release = release(&node.agent_version);
+        if agent_release.is_none() || agent_release >= coordinator_release {
             continue;
         }
-        let is_reported = |name: &str| node.capabilities.iter().any(|one| one.name == name);
-        let lacks = AGENT_FEATURES.iter().filter(|one| {
-            let since = release(one.since);
-            own < since && since <= current && !is_reported(one.name)
+        let is_reported =
+            |name: &str| node.capabilities.iter().any(|capability| capability.name == name);
+        let missing_features = AGENT_FEATURES.iter().filter(|feature| {
+            let first_release = release(feature.since);
+            agent_release < first_release
+                && first_release <= coordinator_release
+                && !is_reported(feature.name)
         });
-        let lacks = lacks.map(|one| one.allows).collect();
-        old.entry((node.agent_version.as_str(), lacks)).or_default().push(&node.name);
+        let missing_features = missing_features.map(|feature| feature.allows).collect();
+        node_names_by_version
+            .entry((node.agent_version.as_str(), missing_features))
+            .or_default()
+            .push(&node.name);
     }
-    let describe = |((old, lacks), names): ((&str, Vec<&str>), Vec<&str>)| {
-        let mut shown = names[..names.len().min(NAMES_MAX)].join(", ");
+    let describe = |((agent_version, missing_features), names): ((&str, Vec<&str>), Vec<&str>)| {
+        let mut node_list = names[..names.len().min(NAMES_MAX)].join(", ");
         if names.len() > NAMES_MAX {
-            shown += &format!(" and {} more", names.len() - NAMES_MAX);
+            node_list += &format!(" and {} more", names.len() - NAMES_MAX);
         }
         let count = text::count(names.len() as u64, "node");
-        let mut problem =
-            format!("agent version {old} is older than {version}, on {count}: {shown}");
-        if !lacks.is_empty() {
-            problem += &format!(". That version does not support: {}", lacks.join("; "));
+        let mut problem = format!(
+            "agent version {agent_version} is older than {coordinator_version}, on {count}: \
+             {node_list}"
+        );
+        if !missing_features.is_empty() {
+            problem += &format!(". That version does not support: {}", missing_features.join("; "));
         }
         let fix = format!(
-            "install yard {version} on these nodes, and restart their agents; running jobs are \
-             not interrupted"
+            "install yard {coordinator_version} on these nodes, and restart their agents; running \
+             jobs are not interrupted"
         );
         finding(problem, fix)
     };
-    old.into_iter().map(describe).collect()
+    node_names_by_version.into_iter().map(describe).collect()
 }
 
 #[cfg(test)]
@@ -60,9 +69,10 @@ mod tests {
     #[test]
     fn old_agents_are_named_with_what_they_lack() {
         let versions = ["0.1.0", "0.2.0", "0.2.0", "0.3.0", "0.3.1", "0.10.0", ""];
-        let nodes = (1..).zip(versions).map(|(at, version)| node(&format!("n{at}"), version));
-        let found = findings(&nodes.collect::<Vec<_>>(), "0.3.1");
-        let [first, second] = &found[..] else { panic!("{found:?}") };
+        let nodes =
+            (1..).zip(versions).map(|(number, version)| node(&format!("n{number}"), version));
+        let reported = findings(&nodes.collect::<Vec<_>>(), "0.3.1");
+        let [first, second] = &reported[..] else { panic!("{reported:?}") };
         assert!(first.problem.contains("0.1.0 is older than 0.3.1, on 1 node: n1."), "{first:?}");
         assert!(first.problem.contains("multi-node MPI"), "{first:?}");
         assert!(second.problem.contains("on 2 nodes: n2, n3."), "{second:?}");
@@ -72,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_long_list_is_shortened() {
-        let found = findings(&vec![node("n", "0.3.0"); NAMES_MAX + 2], "0.4.0");
-        assert!(found[0].problem.ends_with("n, n and 2 more"), "{found:?}");
+        let reported = findings(&vec![node("n", "0.3.0"); NAMES_MAX + 2], "0.4.0");
+        assert!(reported[0].problem.ends_with("n, n and 2 more"), "{reported:?}");
     }
 }

@@ -1,4 +1,7 @@
 //! The outputs of a job in `yard show`: their size, location, expiry and download command.
+//!
+//! A row (`JobOutput`) describes one output on one node. A row without a name stands for a node
+//! whose outputs are unknown.
 
 use super::output_warnings::{LISTED_MAX, problems, undeclared};
 use crate::json::{self, to_value};
@@ -10,11 +13,11 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
-/// The sections on outputs and undeclared files; empty: the job has neither.
+/// The sections on outputs and undeclared files; empty if the job has neither.
 pub fn render(
     job: &v1::Job,
     spec: &JobSpec,
-    found: &v1::ListOutputsResponse,
+    response: &v1::ListOutputsResponse,
     now_wall_ms: u64,
 ) -> String {
     let width = spec.outputs.0.keys().map(|name| name.as_str().len()).max().unwrap_or(0);
@@ -30,7 +33,7 @@ pub fn render(
                     below(job, under.as_str())
                 )]
             }
-            Output::Default | Output::Workdir(_) => kept(job, (name, output), &found.outputs),
+            Output::Default | Output::Workdir(_) => kept(job, (name, output), &response.outputs),
         };
         if lines.is_empty() && has_ended(job) {
             lines.push(missing(job, spec, now_wall_ms));
@@ -40,7 +43,7 @@ pub fn render(
     if !text.is_empty() {
         text.insert_str(0, "\noutputs\n");
     }
-    let undeclared = undeclared(job, spec, found).join("\n");
+    let undeclared = undeclared(job, spec, response).join("\n");
     if !undeclared.is_empty() {
         text.push_str("\nundeclared files\n");
         text.extend(undeclared.lines().map(|line| format!("  {line}\n")));
@@ -48,17 +51,18 @@ pub fn render(
     text::harmless(&text)
 }
 
-/// The lines for an output that the cluster keeps.
-fn kept(job: &v1::Job, (name, output): (&str, &Output), all: &[v1::JobOutput]) -> Vec<String> {
-    let rows: Vec<_> = all.iter().filter(|row| row.name == name).collect();
-    let id = job.id;
+/// The lines for an output that the cluster stores, as opposed to one at a path of the user's
+/// choice. `job_rows` are the rows of all outputs of the job.
+fn kept(job: &v1::Job, (name, output): (&str, &Output), job_rows: &[v1::JobOutput]) -> Vec<String> {
+    let rows: Vec<_> = job_rows.iter().filter(|row| row.name == name).collect();
+    let job_id = job.id;
     let has_ended = has_ended(job);
     if job.is_array {
-        let command = format!("of all tasks: yard files get {id}:{name}");
-        let mut unanswered = all.iter().filter(|row| row.name.is_empty());
-        let mut lines = [vec![command], problems(job, (name, output), &rows, all)].concat();
-        lines.extend(unanswered.by_ref().take(LISTED_MAX).map(not_known));
-        if let more @ 1.. = unanswered.count() as u64 {
+        let command = format!("of all tasks: yard files get {job_id}:{name}");
+        let mut unknown_nodes = job_rows.iter().filter(|row| row.name.is_empty());
+        let mut lines = [vec![command], problems(job, (name, output), &rows, job_rows)].concat();
+        lines.extend(unknown_nodes.by_ref().take(LISTED_MAX).map(not_known));
+        if let more @ 1.. = unknown_nodes.count() as u64 {
             lines.push(format!("status unknown on {}", text::count(more, "more node")));
         }
         return lines;
@@ -71,33 +75,37 @@ fn kept(job: &v1::Job, (name, output): (&str, &Output), all: &[v1::JobOutput]) -
         return vec![format!("collected from {path} when the attempt ends")];
     }
     let mut lines: Vec<String> = rows.iter().map(|row| line(row, has_ended)).collect();
-    if let Some(last) = lines.last_mut().filter(|_| !is_empty) {
-        last.push_str(&format!("\n    yard files get {id}:{name}"));
+    if let Some(last_line) = lines.last_mut().filter(|_| !is_empty) {
+        last_line.push_str(&format!("\n    yard files get {job_id}:{name}"));
     }
     if has_ended {
-        let problems = problems(job, (name, output), &rows, all);
+        let problems = problems(job, (name, output), &rows, job_rows);
         if is_empty && !problems.is_empty() {
             lines.clear();
         }
         let is_listed = |node: &str| rows.iter().any(|row| row.node == node);
-        let unanswered = all.iter().filter(|row| row.name.is_empty() && !is_listed(&row.node));
-        lines.extend(problems.into_iter().chain(unanswered.map(not_known)));
+        let unknown_nodes =
+            job_rows.iter().filter(|row| row.name.is_empty() && !is_listed(&row.node));
+        lines.extend(problems.into_iter().chain(unknown_nodes.map(not_known)));
     }
     lines
 }
 
-/// Why no node has an output of a job that has ended.
+/// Explains why no node has an output of a job that has ended.
 fn missing(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
-    let keep = spec.logs.keep;
-    match job.ended.map(|ended| ended.wall_ms.saturating_add(keep.ms())) {
-        Some(expiry) if job.attempt > 0 && expiry <= now_wall_ms => {
-            format!("deleted: it expired at {} (logs.keep is {keep})", text::moment(expiry))
+    let retention = spec.logs.keep;
+    match job.ended.map(|ended| ended.wall_ms.saturating_add(retention.ms())) {
+        Some(expires_wall_ms) if job.attempt > 0 && expires_wall_ms <= now_wall_ms => {
+            format!(
+                "deleted: it expired at {} (logs.keep is {retention})",
+                text::moment(expires_wall_ms)
+            )
         }
         Some(_) | None => "not found on any node or coordinator".into(),
     }
 }
 
-/// The directory of the job's own, as its nodes make it.
+/// The job's directory below the output's `under` path, with the layout that its nodes use.
 fn below(job: &v1::Job, under: &str) -> String {
     let experiment = if job.experiment.is_empty() { "_" } else { &job.experiment };
     let task = if job.is_array && job.task_count > 1 { "/TASK" } else { "" };
@@ -105,53 +113,54 @@ fn below(job: &v1::Job, under: &str) -> String {
     format!("{under}/{}/{experiment}/{}-{}{task}", job.workspace, job.name, job.id)
 }
 
-/// Of a node that does not say what it has; without one nobody does.
-fn not_known(one: &v1::JobOutput) -> String {
-    match one.node.as_str() {
-        "" => format!("status unknown: {}", one.problem),
-        node => format!("status on {node} unknown: {}", one.problem),
+/// The line for a node whose outputs are unknown. If the row names no node, the problem applies to
+/// all of them.
+fn not_known(row: &v1::JobOutput) -> String {
+    match row.node.as_str() {
+        "" => format!("status unknown: {}", row.problem),
+        node => format!("status on {node} unknown: {}", row.problem),
     }
 }
 
 /// The size and location of an output on one node.
-pub(super) fn line(one: &v1::JobOutput, has_ended: bool) -> String {
-    if one.files == 0 {
-        return format!("empty on {}", one.node);
+pub(super) fn line(row: &v1::JobOutput, has_ended: bool) -> String {
+    if row.files == 0 {
+        return format!("empty on {}", row.node);
     }
-    let files = if one.files == 1 { "1 file".into() } else { format!("{} files", one.files) };
-    let copies = match one.copies {
+    let files = if row.files == 1 { "1 file".into() } else { format!("{} files", row.files) };
+    let coordinators = match row.copies {
         1 => "1 coordinator".into(),
         count => format!("{count} coordinators"),
     };
-    let node = &one.node;
-    let on_node = one.node_until_wall_ms;
-    let copied = one.copies_until_wall_ms;
-    let until = day(on_node);
-    let copied_until = day(copied);
-    let place = match (on_node, one.copies) {
+    let node = &row.node;
+    let node_until_wall_ms = row.node_until_wall_ms;
+    let node_until = day(node_until_wall_ms);
+    let copies_until = day(row.copies_until_wall_ms);
+    let location = match (node_until_wall_ms, row.copies) {
         (Some(_), 0) if !has_ended => format!("on {node}; copied when the attempt finishes"),
-        (Some(_), 0) => format!("only on {node}{until}: {}", no_copy_reason(one)),
-        (Some(_), _) if copied_until < until => {
-            format!("on {node}{until}, and on {copies}{copied_until}")
+        (Some(_), 0) => format!("only on {node}{node_until}: {}", no_copy_reason(row)),
+        (Some(_), _) if copies_until < node_until => {
+            format!("on {node}{node_until}, and on {coordinators}{copies_until}")
         }
-        // Only the node's date is guaranteed: copies give way to newer ones while it is up.
-        (Some(_), _) => format!("on {node} and {copies}{until}"),
-        (None, 0) if one.evacuated && one.copy_problem.is_empty() => {
+        // Only the node's date is guaranteed: while the node is up, the coordinators may evict
+        // their copies for newer ones.
+        (Some(_), _) => format!("on {node} and {coordinators}{node_until}"),
+        (None, 0) if row.evacuated && row.copy_problem.is_empty() => {
             format!("moved from {node}, but no coordinator that is up has it")
         }
-        (None, 0) if one.evacuated => format!("lost with {node}: {}", one.copy_problem),
-        (None, _) if one.evacuated => format!("on {copies}{copied_until}, moved from {node}"),
-        (None, _) if one.problem.is_empty() => {
-            format!("deleted from {node}; on {copies}{copied_until} at the latest")
+        (None, 0) if row.evacuated => format!("lost with {node}: {}", row.copy_problem),
+        (None, _) if row.evacuated => format!("on {coordinators}{copies_until}, moved from {node}"),
+        (None, _) if row.problem.is_empty() => {
+            format!("deleted from {node}; on {coordinators}{copies_until} at the latest")
         }
-        (None, _) => format!("on {copies}{copied_until}; {node}: {}", one.problem),
+        (None, _) => format!("on {coordinators}{copies_until}; {node}: {}", row.problem),
     };
-    format!("{} in {files}, {place}", text::bytes(one.size_bytes))
+    format!("{} in {files}, {location}", text::bytes(row.size_bytes))
 }
 
-/// " until 2027-01-15"; empty without a time.
+/// The expiry date as a suffix, such as " until 2027-01-15"; empty without a time.
 pub(super) fn day(wall_ms: Option<u64>) -> String {
-    wall_ms.map_or(String::new(), |at| format!(" until {:.10}", text::moment(at)))
+    wall_ms.map_or(String::new(), |wall_ms| format!(" until {:.10}", text::moment(wall_ms)))
 }
 
 /// Why no coordinator has a copy of an output.
@@ -169,15 +178,16 @@ pub(super) fn no_copy_reason(row: &v1::JobOutput) -> String {
     }
 }
 
-/// The outputs as JSON: those of the last attempt, and none for an array.
-pub fn value(job: &v1::Job, spec: &str, found: &v1::ListOutputsResponse) -> Value {
-    to_value(json::JobOutput::of_job(job, spec, found))
+/// The outputs of the last attempt as JSON; empty for an array job.
+pub fn value(job: &v1::Job, spec: &str, response: &v1::ListOutputsResponse) -> Value {
+    to_value(json::JobOutput::of_job(job, spec, response))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// A time on 2027-01-15.
     const DAY: Option<u64> = Some(1_800_000_000_000);
 
     fn output(name: &str, size_bytes: u64, copies: u32) -> v1::JobOutput {
@@ -202,10 +212,10 @@ mod tests {
         let spec = JobSpec::from_yaml("command: x\noutputs: [model]").unwrap();
         let job = v1::Job { is_array: true, ..v1::Job::default() };
         let removed = v1::JobOutput { problem: "the node was removed".into(), ..output("", 0, 0) };
-        let found = v1::ListOutputsResponse { outputs: vec![removed; 5], ..Default::default() };
-        let shown = render(&job, &spec, &found, 0);
-        assert!(shown.contains("status on n3 unknown: the node was removed"), "{shown}");
-        assert!(shown.contains("status unknown on 2 more nodes"), "{shown}");
+        let response = v1::ListOutputsResponse { outputs: vec![removed; 5], ..Default::default() };
+        let text = render(&job, &spec, &response, 0);
+        assert!(text.contains("status on n3 unknown: the node was removed"), "{text}");
+        assert!(text.contains("status unknown on 2 more nodes"), "{text}");
     }
 
     #[test]
@@ -219,16 +229,20 @@ mod tests {
         let ended = Some(v1::Stamp::default());
         let job = v1::Job { state, ended, ..running.clone() };
         let show = |job, outputs: &[v1::JobOutput], now_wall_ms| {
-            let found = v1::ListOutputsResponse { outputs: outputs.into(), ..Default::default() };
-            render(job, &spec, &found, now_wall_ms)
+            let response =
+                v1::ListOutputsResponse { outputs: outputs.into(), ..Default::default() };
+            render(job, &spec, &response, now_wall_ms)
         };
         let lost = v1::JobOutput {
             node_until_wall_ms: None,
             problem: "the node is gone".into(),
             ..output("gone", 5 << 20, 1)
         };
-        let mut found = [output("big", 1_200 << 20, 0), lost, output("model", 3 << 20, 2)];
-        found[2].copies_until_wall_ms = Some(1_900_000_000_000);
+        let model = v1::JobOutput {
+            copies_until_wall_ms: Some(1_900_000_000_000),
+            ..output("model", 3 << 20, 2)
+        };
+        let rows = [output("big", 1_200 << 20, 0), lost, model];
         let expected = "
 outputs
   big    1.1GiB in 2 files, only on n3 until 2027-01-15: outputs over 256MiB are not copied to \
@@ -240,24 +254,27 @@ coordinators
     yard files get 812:model
   runs   /data/runs/default/_/train-812/runs, the path set in the job
 ";
-        assert_eq!(show(&job, &found, 0), expected);
-        let moved = |copies, copy_problem: &str| {
+        assert_eq!(show(&job, &rows, 0), expected);
+        let evacuated_line = |copies, copy_problem: &str| {
             let evacuated = true;
             let copy_problem = copy_problem.into();
             let row = output("big", 9, copies);
-            line(&v1::JobOutput { evacuated, copy_problem, node_until_wall_ms: None, ..row }, true)
+            let row = v1::JobOutput { evacuated, copy_problem, node_until_wall_ms: None, ..row };
+            line(&row, has_ended(&job))
         };
-        assert!(moved(2, "").ends_with("on 2 coordinators until 2027-01-15, moved from n3"));
-        assert!(moved(0, "no space").ends_with("lost with n3: no space"));
-        let silent = v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
-        let left = show(&job, &[silent], 0);
-        assert!(left.contains("status on n3 unknown: it reboots"), "{left}");
-        assert!(!left.contains("not found"), "{left}");
+        assert!(
+            evacuated_line(2, "").ends_with("on 2 coordinators until 2027-01-15, moved from n3")
+        );
+        assert!(evacuated_line(0, "no space").ends_with("lost with n3: no space"));
+        let unreachable = v1::JobOutput { problem: "it reboots".into(), ..output("", 0, 0) };
+        let text = show(&job, &[unreachable], 0);
+        assert!(text.contains("status on n3 unknown: it reboots"), "{text}");
+        assert!(!text.contains("not found"), "{text}");
         assert!(show(&job, &[], 0).contains("not found on any node"));
         let expired = show(&job, &[], 1_800_000_000_000);
         assert!(expired.contains("deleted: it expired at 1970-01-15T00:00:00Z"), "{expired}");
-        let none = JobSpec::from_yaml("command: x").unwrap();
-        assert_eq!(render(&job, &none, &Default::default(), 0), "");
-        assert!(show(&running, &found[..1], 0).contains("on n3; copied when the attempt finishes"));
+        let spec_without_outputs = JobSpec::from_yaml("command: x").unwrap();
+        assert_eq!(render(&job, &spec_without_outputs, &Default::default(), 0), "");
+        assert!(show(&running, &rows[..1], 0).contains("on n3; copied when the attempt finishes"));
     }
 }

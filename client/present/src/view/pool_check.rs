@@ -4,10 +4,13 @@ use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use yard_proto::v1::{FindingOutcome, PoolFinding};
 
-/// The table of findings, grouped by their subject.
+/// The index of the `RESULT` column in [`listing`].
+const RESULT_COLUMN: usize = 1;
+
+/// The table of findings, grouped by subject in the order in which the subjects first appear.
 pub fn listing(findings: &[PoolFinding]) -> Listing {
     let mut rows: Vec<Row> = findings.iter().map(row).collect();
-    rows.sort_by_key(|row| findings.iter().position(|it| it.subject == row.name));
+    rows.sort_by_key(|row| findings.iter().position(|finding| finding.subject == row.name));
     Listing {
         kind: "PoolFinding",
         columns: vec![column("CHECK"), column("RESULT"), column("DETAILS")],
@@ -30,6 +33,6 @@ fn row(finding: &PoolFinding) -> Row {
             message: message.clone(),
         }),
         name: subject.clone(),
-        tones: vec![(1, tone)],
+        tones: vec![(RESULT_COLUMN, tone)],
     }
 }

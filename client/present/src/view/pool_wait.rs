@@ -1,4 +1,4 @@
-//! The wording of what a job waits for in managed pools: VMs, or the reason why none is ordered.
+//! Explains why a job waits in managed pools: its VMs are not ready, or none can be ordered.
 
 use super::constraint::{cpus, disk, gpus, memory, nodes, when};
 use super::{budget, pool_waste};
@@ -7,7 +7,8 @@ use yard_common::gpu::GPU_PARTS;
 use yard_proto::v1;
 use yard_proto::v1::PoolWaitKind as Kind;
 
-/// One or two lines for each wait, at cluster time `now_ms`.
+/// A line with the cause of each wait, followed by its fix if it has one. `now_ms` is the cluster
+/// time.
 pub fn describe(waits: &v1::PoolWaits, now_ms: u64) -> String {
     let lines = waits.waits.iter().map(|wait| match fix(wait) {
         Some(fix) => format!("{}\n{fix}", cause(wait, now_ms)),
@@ -16,7 +17,7 @@ pub fn describe(waits: &v1::PoolWaits, now_ms: u64) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// A few words for the list of jobs; none: the pending reason says as much.
+/// A short phrase for the list of jobs; `None` if it would add nothing to the job's pending reason.
 pub fn brief(wait: &v1::PoolWait) -> Option<String> {
     Some(match wait.kind() {
         Kind::Machines => format!("waiting for {}", vms(wait.machines)),
@@ -47,21 +48,22 @@ pub fn warning(waits: &[v1::PoolWait]) -> Option<v1::Warning> {
     })
 }
 
-/// A wait in one line, at cluster time `now_ms`.
+/// The cause of a wait in one line. `now_ms` is the cluster time.
 pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
     let v1::PoolWait { pool, shape, provider, error, machines, max, .. } = wait;
-    let next = when(wait.retry_cluster_ms.unwrap_or(0), now_ms);
+    let next_try = when(wait.retry_cluster_ms.unwrap_or(0), now_ms);
     match wait.kind() {
         Kind::Machines => {
-            let since = wait.requested_cluster_ms.map(|at_ms| now_ms.saturating_sub(at_ms));
-            let since = match since {
+            let request_age_ms =
+                wait.requested_cluster_ms.map(|at_ms| now_ms.saturating_sub(at_ms));
+            let requested = match request_age_ms {
                 Some(0..1_000) => ", requested just now".into(),
                 Some(ms) => format!(", requested {} ago", text::duration(ms)),
                 None => String::new(),
             };
             let error = (!error.is_empty()).then(|| format!("; the provider retries: {error}"));
             format!(
-                "waiting for {} of pool {pool}{since}{}",
+                "waiting for {} of pool {pool}{requested}{}",
                 vms(*machines),
                 error.unwrap_or_default()
             )
@@ -83,9 +85,9 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
         Kind::Backoff => {
             let zone = (!wait.zone.is_empty()).then(|| format!(" in zone {}", wait.zone));
             let zone = zone.unwrap_or_default();
-            format!("pool {pool} could not get shape {shape}{zone}: {error}; next try {next}")
+            format!("pool {pool} could not get shape {shape}{zone}: {error}; next try {next_try}")
         }
-        Kind::Paused => paused(wait, &next),
+        Kind::Paused => paused(wait, &next_try),
         Kind::FailedOrders => {
             let orders = pool_waste::failed_orders(&wait.failed_orders.clone().unwrap_or_default());
             format!("pool {pool} has had trouble getting all VMs for a job of this size: {orders}")
@@ -111,33 +113,34 @@ pub fn cause(wait: &v1::PoolWait, now_ms: u64) -> String {
     }
 }
 
-fn paused(wait: &v1::PoolWait, next: &str) -> String {
+fn paused(wait: &v1::PoolWait, next_try: &str) -> String {
     let waste = wait.waste.clone().unwrap_or_default();
     let cause = pool_waste::breaker_cause(&waste, wait.machines);
     if waste.stopped {
         format!("pool {} orders no VM until an operator resets it: {cause}", wait.pool)
     } else {
-        format!("the circuit breaker of pool {} is open: {cause}; next try {next}", wait.pool)
+        format!("the circuit breaker of pool {} is open: {cause}; next try {next_try}", wait.pool)
     }
 }
 
 fn unfit(wait: &v1::PoolWait) -> String {
     let v1::PoolWait { pool, shape, .. } = wait;
-    let found = wait.misfit.clone().unwrap_or_default();
-    if let Some(missing) = &found.missing_gpus {
+    let details = wait.misfit.clone().unwrap_or_default();
+    if let Some(missing) = &details.missing_gpus {
         return format!(
             "the VMs of pool {pool} lack GPUs: {}",
             pool_waste::missing_gpus(shape, missing)
         );
     }
     let mut cause =
-        format!("the job does not fit shape {shape} of pool {pool}: {}", misfit(&found));
-    if !found.advice.is_empty() {
-        cause += &format!(" ({})", text::harmless(&found.advice));
+        format!("the job does not fit shape {shape} of pool {pool}: {}", misfit(&details));
+    if !details.advice.is_empty() {
+        cause += &format!(" ({})", text::harmless(&details.advice));
     }
-    if !found.measured_machine.is_empty() {
-        let age = text::duration(found.measured_age_ms / 1_000 * 1_000);
-        cause += &format!("; measured on machine {} {age} ago", found.measured_machine);
+    if !details.measured_machine.is_empty() {
+        // The age is rounded down to whole seconds.
+        let age = text::duration(details.measured_age_ms / 1_000 * 1_000);
+        cause += &format!("; measured on machine {} {age} ago", details.measured_machine);
     }
     cause
 }
@@ -188,24 +191,27 @@ fn fix(wait: &v1::PoolWait) -> Option<String> {
     })
 }
 
-/// The request of a job, compared with one machine.
+/// Compares the job's per-node request with one VM of the shape.
 fn misfit(misfit: &v1::ShapeMisfit) -> String {
-    let wanted = misfit.requested.unwrap_or_default();
-    let has = misfit.offers.unwrap_or_default();
+    let requested = misfit.requested.unwrap_or_default();
+    let offered = misfit.offers.unwrap_or_default();
     let verb = if misfit.measured { "offers" } else { "has" };
-    let compare =
-        |wanted: String, has: String| format!("it needs {wanted} per node, and a VM {verb} {has}");
-    let wanted_gpus = gpus(misfit.requested_gpu_parts);
-    let has_gpus = gpus(u64::from(misfit.gpus) * u64::from(GPU_PARTS));
+    let compare = |requested: String, offered: String| {
+        format!("it needs {requested} per node, and a VM {verb} {offered}")
+    };
+    let requested_gpus = gpus(misfit.requested_gpu_parts);
+    let offered_gpus = gpus(u64::from(misfit.gpus) * u64::from(GPU_PARTS));
     match misfit.why() {
-        v1::Unfit::CpusEver => compare(cpus(wanted.cpu_milli), cpus(has.cpu_milli)),
-        v1::Unfit::MemoryEver => compare(memory(wanted.memory_bytes), memory(has.memory_bytes)),
-        v1::Unfit::DiskEver => compare(disk(wanted.disk_bytes), disk(has.disk_bytes)),
+        v1::Unfit::CpusEver => compare(cpus(requested.cpu_milli), cpus(offered.cpu_milli)),
+        v1::Unfit::MemoryEver => {
+            compare(memory(requested.memory_bytes), memory(offered.memory_bytes))
+        }
+        v1::Unfit::DiskEver => compare(disk(requested.disk_bytes), disk(offered.disk_bytes)),
         v1::Unfit::GpuKind if misfit.gpus > 0 => format!(
             "it needs another GPU model, memory size or MIG profile than {}",
             misfit.gpu_model
         ),
-        v1::Unfit::GpuKind | v1::Unfit::GpusEver => compare(wanted_gpus, has_gpus),
+        v1::Unfit::GpuKind | v1::Unfit::GpusEver => compare(requested_gpus, offered_gpus),
         v1::Unfit::Label => format!("its VMs lack the label {}", misfit.missing),
         v1::Unfit::Incapable => format!("its VMs lack the capability {}", misfit.missing),
         v1::Unfit::Lacks => "a volume of the job is unavailable on its VMs".into(),
@@ -226,13 +232,17 @@ mod tests {
 
     #[test]
     fn waits_name_the_pool_and_the_time() {
-        let machines = v1::PoolWait { requested_cluster_ms: Some(5_000), ..wait(Kind::Machines) };
+        let waiting_for_vms =
+            v1::PoolWait { requested_cluster_ms: Some(5_000), ..wait(Kind::Machines) };
         let zone = "a".into();
         let error = "no capacity".into();
         let backoff =
             v1::PoolWait { zone, error, retry_cluster_ms: Some(75_000), ..wait(Kind::Backoff) };
         assert_eq!(
-            describe(&v1::PoolWaits { waits: vec![machines, backoff, wait(Kind::AtMax)] }, 45_000),
+            describe(
+                &v1::PoolWaits { waits: vec![waiting_for_vms, backoff, wait(Kind::AtMax)] },
+                45_000
+            ),
             "waiting for 2 VMs of pool gpu, requested 40s ago\n\
              pool gpu could not get shape p5 in zone a: no capacity; next try in 30s\n\
              pool gpu is at its maximum of 2 VMs\n\

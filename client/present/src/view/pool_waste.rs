@@ -1,31 +1,37 @@
-//! The wording of what a managed pool has spent without getting work done, and of faulty images.
+//! Describes a managed pool's waste, which is spending on machines that did no work, and its faulty
+//! VM images.
 
 use super::doctor::{Finding, finding};
 use super::vm;
 use crate::text;
 use yard_proto::v1::{self, BreakerCause};
 
-/// Everything that makes the pool with this name spend in vain. Each finding is an alarm.
-pub fn findings(name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
-    let paused = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
-    let gangs = paused.map(|gang| {
+/// The causes of waste in pool `pool_name`: a tripped circuit breaker, gangs whose orders keep
+/// failing, and VMs that cannot be deleted. Each finding needs an operator's attention.
+pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
+    let paused_gangs = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
+    let gang_findings = paused_gangs.map(|gang| {
         let job = gang.job_id.map_or("a multi-node job".into(), |id| format!("job {id}"));
         finding(
             format!("{job} cannot get all of its VMs: {}", failed_orders(gang)),
-            fix(name, pool),
+            fix(pool_name, pool),
         )
     });
-    let undeleted = (pool.undeleted > 0).then(|| {
+    let deletion_finding = (pool.undeleted > 0).then(|| {
         finding(
             format!("the provider keeps failing to delete {}", vms(pool.undeleted)),
-            format!("they may still cost money; `yard pool show {name}` prints the errors"),
+            format!("they may still cost money; `yard pool show {pool_name}` prints the errors"),
         )
     });
-    circuit_breaker(name, pool).into_iter().chain(gangs).chain(undeleted).collect()
+    circuit_breaker(pool_name, pool)
+        .into_iter()
+        .chain(gang_findings)
+        .chain(deletion_finding)
+        .collect()
 }
 
-/// The finding if the circuit breaker of the pool with this name is open or half-open.
-pub fn circuit_breaker(name: &str, pool: &v1::ManagedPool) -> Option<Finding> {
+/// The finding if the circuit breaker of pool `pool_name` is open or half-open.
+pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<Finding> {
     let waste = pool.waste.clone().unwrap_or_default();
     if waste.cause() == BreakerCause::Unspecified && pool.paused_for_ms.is_none() {
         return None;
@@ -35,25 +41,29 @@ pub fn circuit_breaker(name: &str, pool: &v1::ManagedPool) -> Option<Finding> {
         _ if waste.stopped => {
             format!("no VM is ordered until an operator resets the pool: {cause}")
         }
-        Some(for_ms) => format!(
+        Some(pause_ms) => format!(
             "the circuit breaker is open, so no VM is ordered for {}: {cause}",
-            text::duration(for_ms)
+            text::duration(pause_ms)
         ),
         None => format!("the circuit breaker is half-open, so VMs are ordered one by one: {cause}"),
     };
-    Some(finding(problem, fix(name, pool)))
+    Some(finding(problem, fix(pool_name, pool)))
 }
 
-/// Why a circuit breaker has opened, and what that has cost. `failures`: the machines in a row.
-pub(super) fn breaker_cause(waste: &v1::PoolWaste, failures: u32) -> String {
+/// Why a circuit breaker has opened, and the cost of the waste. `consecutive_failures` is the
+/// number of machines that failed in a row.
+pub(super) fn breaker_cause(waste: &v1::PoolWaste, consecutive_failures: u32) -> String {
     let reason = vm::reason(waste.reason, waste.error.as_ref());
-    let last = if reason.is_empty() { reason } else { format!(" (last: {reason})") };
+    let last_reason = if reason.is_empty() { reason } else { format!(" (last: {reason})") };
     let cause = match waste.cause() {
         BreakerCause::Failures | BreakerCause::Unspecified => {
-            format!("{} failed in a row{last}", text::count(failures.into(), "machine"))
+            format!(
+                "{} failed in a row{last_reason}",
+                text::count(consecutive_failures.into(), "machine")
+            )
         }
         BreakerCause::EarlyLosses => format!(
-            "new VMs were lost {} times in a row soon after their boot{last}",
+            "new VMs were lost {} times in a row soon after their boot{last_reason}",
             waste.early_losses
         ),
         BreakerCause::NoJobs => {
@@ -66,7 +76,7 @@ pub(super) fn breaker_cause(waste: &v1::PoolWaste, failures: u32) -> String {
     }
 }
 
-/// What has failed of a gang's orders, what that has cost, and when the pool tries again.
+/// Summarizes a gang's failed orders: their number and cost, and when the pool orders again.
 pub(super) fn failed_orders(gang: &v1::FailedOrders) -> String {
     let mut counts = Vec::new();
     if gang.failed_machines > 0 {
@@ -77,59 +87,66 @@ pub(super) fn failed_orders(gang: &v1::FailedOrders) -> String {
         let orders = text::count(gang.releases.into(), "incomplete order");
         counts.push(format!("{orders} {verb} released"));
     }
-    let next = match gang.paused_for_ms {
+    let next_try = match gang.paused_for_ms {
         _ if gang.stopped => "; no more are ordered until an operator resets the pool".into(),
-        Some(for_ms) => format!("; next try in {}", text::duration(for_ms)),
+        Some(pause_ms) => format!("; next try in {}", text::duration(pause_ms)),
         None => String::new(),
     };
     let reason = vm::reason(gang.reason, gang.error.as_ref());
-    format!("{}{} (last: {reason}){next}", counts.join(" and "), at_cost(gang.cost_micros))
+    format!("{}{} (last: {reason}){next_try}", counts.join(" and "), at_cost(gang.cost_micros))
 }
 
-/// The shapes whose VMs lack GPUs. Each finding is an alarm.
-pub fn image_faults(name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
+/// A finding for each shape whose VMs have fewer GPUs than expected, which indicates a faulty
+/// image.
+pub fn image_faults(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
     let fault = |shape: &v1::ShapeStatus| {
         let problem = missing_gpus(&shape.name, shape.missing_gpus.as_ref()?);
-        Some(finding(problem, image_fix(name)))
+        Some(finding(problem, image_fix(pool_name)))
     };
     pool.shapes.iter().filter_map(fault).collect()
 }
 
-/// That a machine has fewer GPUs than its shape.
+/// The message that a machine has fewer GPUs than its shape should have.
 pub(super) fn missing_gpus(shape: &str, missing: &v1::MissingGpus) -> String {
     let machine = match missing.machine.as_str() {
         "" => "its last machine".into(),
         name => format!("machine {name}"),
     };
-    let found = if missing.found == 0 { "none".into() } else { missing.found.to_string() };
+    let detected = if missing.found == 0 { "none".into() } else { missing.found.to_string() };
     let expected = text::count(missing.expected.into(), "GPU");
-    vm::one_line(&format!("shape {shape} is described with {expected}, and {machine} has {found}"))
+    vm::one_line(&format!(
+        "shape {shape} is described with {expected}, and {machine} has {detected}"
+    ))
 }
 
 /// The fix for an image without a working GPU driver.
-pub(super) fn image_fix(pool: &str) -> String {
-    format!("check the GPU driver of the VM image, then run `yard pool set {pool} --reset-backoff`")
+pub(super) fn image_fix(pool_name: &str) -> String {
+    format!(
+        "check the GPU driver of the VM image, then run `yard pool set {pool_name} --reset-backoff`"
+    )
 }
 
-/// The offerings that the pool orders only as a last resort; empty if there are none.
+/// Lists the offerings that the pool orders only as a last resort; empty if there are none.
 pub(super) fn avoided(pool: &v1::ManagedPool) -> String {
-    let all = pool.waste.as_ref().map_or(&[][..], |waste| &waste.avoided);
-    let Some(first) = all.first() else { return String::new() };
-    let name = |one: &v1::AvoidedOffering| {
-        vm::offering(&one.shape, &one.zone) + if one.fallback { " (on demand)" } else { "" }
+    let offerings = pool.waste.as_ref().map_or(&[][..], |waste| &waste.avoided);
+    let Some(first) = offerings.first() else { return String::new() };
+    let offering_name = |offering: &v1::AvoidedOffering| {
+        vm::offering(&offering.shape, &offering.zone)
+            + if offering.fallback { " (on demand)" } else { "" }
     };
-    let names: Vec<String> = all.iter().map(name).collect();
-    let for_text = text::duration(first.for_ms);
-    format!("{}, for {for_text}: VMs were lost there soon after their boot", names.join(", "))
+    let names: Vec<String> = offerings.iter().map(offering_name).collect();
+    let duration = text::duration(first.for_ms);
+    format!("{}, for {duration}: VMs were lost there soon after their boot", names.join(", "))
 }
 
-fn fix(name: &str, pool: &v1::ManagedPool) -> String {
+fn fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
     let command = match pool.errors.last() {
         Some(error) => format!("yard machine show {}", error.machine),
-        None => format!("yard pool show {name}"),
+        None => format!("yard pool show {pool_name}"),
     };
     format!(
-        "fix the cause that `{command}` prints, then run `yard pool set {name} --reset-backoff`"
+        "fix the cause that `{command}` prints, then run `yard pool set {pool_name} \
+         --reset-backoff`"
     )
 }
 

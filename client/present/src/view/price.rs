@@ -5,7 +5,7 @@ use crate::text;
 use std::cmp::Reverse;
 use yard_proto::v1;
 
-/// The shapes that get a note of their own. The cheapest of the others are only counted.
+/// The most shapes that get a note of their own. If there are more, the cheapest are only counted.
 const NOTES_MAX: usize = 6;
 
 /// A note for each shape that a managed pool may order for a job.
@@ -15,12 +15,12 @@ pub fn notes(prices: &[v1::VmPrice]) -> Vec<String> {
         return prices.into_iter().map(note).collect();
     }
     prices.sort_by_key(|price| Reverse(price.price_micros.max(price.fallback_price_micros)));
-    let others = text::count((prices.len() - NOTES_MAX) as u64, "more shape");
-    let rest = format!(
-        "the job also fits {others} with a lower price or none; `yard pool show POOL` has the \
-         prices"
+    let omitted_shapes = text::count((prices.len() - NOTES_MAX) as u64, "more shape");
+    let omitted_note = format!(
+        "the job also fits {omitted_shapes} with a lower price or none; `yard pool show POOL` \
+         has the prices"
     );
-    prices.into_iter().take(NOTES_MAX).map(note).chain([rest]).collect()
+    prices.into_iter().take(NOTES_MAX).map(note).chain([omitted_note]).collect()
 }
 
 fn note(price: &v1::VmPrice) -> String {
@@ -42,13 +42,17 @@ fn note(price: &v1::VmPrice) -> String {
     note
 }
 
-fn rate(price_micros: Option<u64>, vms: u32) -> String {
+/// The hourly price per VM, and the total for `vm_count` VMs if there are several.
+fn rate(price_micros: Option<u64>, vm_count: u32) -> String {
     let Some(micros) = price_micros else { return "no price is set".into() };
-    let each = text::price(micros);
-    if vms == 1 {
-        return format!("{each}/h");
+    let per_vm = text::price(micros);
+    if vm_count == 1 {
+        return format!("{per_vm}/h");
     }
-    format!("{each}/h each, at most {}/h in total", text::price(micros.saturating_mul(vms.into())))
+    format!(
+        "{per_vm}/h each, at most {}/h in total",
+        text::price(micros.saturating_mul(vm_count.into()))
+    )
 }
 
 #[cfg(test)]
@@ -81,11 +85,12 @@ mod tests {
 
     #[test]
     fn the_most_expensive_of_many_shapes_are_shown() {
-        let prices: Vec<_> =
-            (0..=NOTES_MAX as u64).map(|units| price("any", Some(units * 1_000_000))).collect();
+        let prices: Vec<_> = (0..=NOTES_MAX as u64)
+            .map(|whole_price| price("any", Some(whole_price * 1_000_000)))
+            .collect();
         assert_eq!(notes(&prices[1..]).len(), NOTES_MAX);
-        let shown = notes(&prices);
-        assert!(shown[0].ends_with(": 6.00/h"), "{shown:?}");
-        assert!(shown[NOTES_MAX].contains("also fits 1 more shape "), "{shown:?}");
+        let shown_notes = notes(&prices);
+        assert!(shown_notes[0].ends_with(": 6.00/h"), "{shown_notes:?}");
+        assert!(shown_notes[NOTES_MAX].contains("also fits 1 more shape "), "{shown_notes:?}");
     }
 }

@@ -6,7 +6,8 @@ use crate::text;
 use yard_common::spec::JobSpec;
 use yard_proto::v1::{BatchStatus, GetJobResponse};
 
-/// One line on the trials or items; none for other jobs.
+/// One line that counts the trials of a search or the items of a batch scoring job; `None` for
+/// other jobs.
 #[must_use]
 pub fn summary(details: &GetJobResponse) -> Option<String> {
     let job = details.job.as_ref()?;
@@ -26,30 +27,36 @@ pub fn summary(details: &GetJobResponse) -> Option<String> {
     Some(parts.join(", "))
 }
 
-/// Names the best trial or the merged results, once there are any.
+/// A line that names the best trial or the file of merged results; `None` until either exists.
 #[must_use]
 pub fn result(details: &GetJobResponse) -> Option<String> {
-    let merged = details.batch.filter(|batch| batch.merged);
-    let results = merged.map(|_| format!("results: {}", file(details, "results.jsonl")));
-    results.or_else(|| search::best_line(details.search.as_ref()?))
+    let merged_batch = details.batch.filter(|batch| batch.merged);
+    let results_line = merged_batch.map(|_| format!("results: {}", file(details, "results.jsonl")));
+    results_line.or_else(|| search::best_line(details.search.as_ref()?))
 }
 
-/// The trials or items that did not go as the user meant.
+/// Warnings about failed or suspicious trials, and about failed items, failed workers and unmerged
+/// results.
 #[must_use]
 pub fn warnings(details: &GetJobResponse) -> Vec<String> {
     let Some(job) = &details.job else { return Vec::new() };
     let Some(batch) = details.batch else {
-        let trials = details.search.iter().flat_map(|status| search::warnings(job, status));
-        return trials.chain(failure_limit(details)).collect();
+        let trial_warnings = details.search.iter().flat_map(|status| search::warnings(job, status));
+        return trial_warnings.chain(failure_limit(details)).collect();
     };
-    let workers = job.counts.map_or(0, |counts| counts.failed);
-    let place =
+    let failed_workers = job.counts.map_or(0, |counts| counts.failed);
+    let failure_location =
         if batch.merged { file(details, "failed.jsonl") } else { "the workers' logs".into() };
-    let all = [
-        (batch.failed > 0)
-            .then(|| format!("{} failed; see {place}", text::count(batch.failed.into(), "item"))),
-        (workers > 0).then(|| {
-            format!("{} failed; see yard logs {}", text::count(workers.into(), "worker"), job.id)
+    let candidates = [
+        (batch.failed > 0).then(|| {
+            format!("{} failed; see {failure_location}", text::count(batch.failed.into(), "item"))
+        }),
+        (failed_workers > 0).then(|| {
+            format!(
+                "{} failed; see yard logs {}",
+                text::count(failed_workers.into(), "worker"),
+                job.id
+            )
         }),
         (job.ended.is_some() && !batch.merged && batch.done > 0).then(|| {
             format!(
@@ -58,10 +65,10 @@ pub fn warnings(details: &GetJobResponse) -> Vec<String> {
             )
         }),
     ];
-    all.into_iter().flatten().collect()
+    candidates.into_iter().flatten().collect()
 }
 
-/// The section of `yard show`.
+/// The `search` or `batch` section of `yard show`; empty for other jobs.
 pub(super) fn describe(details: &GetJobResponse) -> String {
     let mut lines = Vec::from_iter(summary(details).into_iter().chain(result(details)));
     let title = if let Some(status) = &details.search {
@@ -76,19 +83,24 @@ pub(super) fn describe(details: &GetJobResponse) -> String {
 }
 
 fn failure_limit(details: &GetJobResponse) -> Option<String> {
-    let failed = details.search.as_ref().and(details.job.as_ref())?.counts?.failed;
+    details.search.as_ref()?;
+    let failed_trials = details.job.as_ref()?.counts?.failed;
     let limit = JobSpec::from_json(&details.spec).ok()?.search.as_ref()?.max_failures?.get();
-    (failed >= limit)
+    (failed_trials >= limit)
         .then(|| format!("search.max_failures ({limit}) is reached, so no more trials start"))
 }
 
+/// The estimated time until a batch scoring job has scored all items; `None` unless it is running.
 pub(crate) fn remaining_ms(details: &GetJobResponse) -> Option<u64> {
-    let batch = details.batch.filter(|it| it.items_per_second > 0.0 && it.done < it.items)?;
+    let batch =
+        details.batch.filter(|batch| batch.items_per_second > 0.0 && batch.done < batch.items)?;
     let seconds = f64::from(batch.items - batch.done) / batch.items_per_second;
     (details.job.as_ref()?.allocations > 0).then_some((seconds * 1_000.0) as u64)
 }
 
+/// The path of the file `name` in the output directory of a batch scoring job.
 fn file(details: &GetJobResponse, name: &str) -> String {
     let batch = JobSpec::from_json(&details.spec).ok().and_then(|spec| spec.batch.clone());
-    batch.map_or(name.into(), |it| format!("{}/{name}", it.output.as_str().trim_end_matches('/')))
+    let Some(batch) = batch else { return name.into() };
+    format!("{}/{name}", batch.output.as_str().trim_end_matches('/'))
 }

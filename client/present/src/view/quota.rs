@@ -1,4 +1,6 @@
 //! Quotas of workspaces, users and queues, and their current use.
+//!
+//! In the API, `HolderLimit` is the quotas of one such scope, and `Holding` is its current use.
 
 use crate::text::{self, NONE};
 use yard_proto::v1::{HolderLimit, Holding};
@@ -13,53 +15,60 @@ struct Resource {
     quota: Option<String>,
 }
 
-fn resources(limit: Option<&HolderLimit>, held: Option<&Holding>) -> [Resource; 7] {
+fn resources(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> [Resource; 7] {
     let limit = limit.copied().unwrap_or_default();
-    let held = held.copied().unwrap_or_default();
+    let usage = usage.copied().unwrap_or_default();
     let allowed = limit.amounts.unwrap_or_default();
-    let used = held.amounts.unwrap_or_default();
+    let used = usage.amounts.unwrap_or_default();
     // An amount of 0 means no quota; for the other fields, 0 is a quota.
-    let set = |amount: u64| (amount > 0).then_some(amount);
-    let number: fn(u64) -> String = |number| number.to_string();
-    let resource = |name, key, used, quota: Option<u64>, show: fn(u64) -> String| Resource {
-        name,
-        key,
-        used: show(used),
-        quota: quota.map(show),
+    let nonzero_quota = |amount: u64| (amount > 0).then_some(amount);
+    let format_count: fn(u64) -> String = |count| count.to_string();
+    let resource = |name, key, used, quota: Option<u64>, format_amount: fn(u64) -> String| {
+        Resource { name, key, used: format_amount(used), quota: quota.map(format_amount) }
     };
     [
-        resource("unfinished jobs", "jobs", held.jobs, limit.jobs, number),
-        resource("job specs", "job-bytes", held.job_bytes, limit.job_bytes, text::bytes),
-        resource("running tasks", "tasks", held.tasks, limit.tasks, number),
-        resource("GPUs", "gpus", held.gpu_parts, limit.gpu_parts, text::gpus),
-        resource("CPUs", "cpus", used.cpu_milli, set(allowed.cpu_milli), text::cpus),
-        resource("memory", "memory", used.memory_bytes, set(allowed.memory_bytes), text::bytes),
-        resource("disk", "disk", used.disk_bytes, set(allowed.disk_bytes), text::bytes),
+        resource("unfinished jobs", "jobs", usage.jobs, limit.jobs, format_count),
+        resource("job specs", "job-bytes", usage.job_bytes, limit.job_bytes, text::bytes),
+        resource("running tasks", "tasks", usage.tasks, limit.tasks, format_count),
+        resource("GPUs", "gpus", usage.gpu_parts, limit.gpu_parts, text::gpus),
+        resource("CPUs", "cpus", used.cpu_milli, nonzero_quota(allowed.cpu_milli), text::cpus),
+        resource(
+            "memory",
+            "memory",
+            used.memory_bytes,
+            nonzero_quota(allowed.memory_bytes),
+            text::bytes,
+        ),
+        resource("disk", "disk", used.disk_bytes, nonzero_quota(allowed.disk_bytes), text::bytes),
     ]
 }
 
 /// The quotas that are set, as a line such as `quota: unfinished jobs 5, GPUs 8`; empty if none.
 pub fn line(label: &str, limit: Option<&HolderLimit>) -> String {
-    let quota = |one: Resource| Some(format!("{} {}", one.name, one.quota?));
-    let quotas: Vec<String> = resources(limit, None).into_iter().filter_map(quota).collect();
+    let describe_quota =
+        |resource: Resource| Some(format!("{} {}", resource.name, resource.quota?));
+    let quotas: Vec<String> =
+        resources(limit, None).into_iter().filter_map(describe_quota).collect();
     if quotas.is_empty() { String::new() } else { format!("{label}: {}\n", quotas.join(", ")) }
 }
 
-/// The lines of `show`: the quotas, and the current use of every resource.
-pub fn details(limit: Option<&HolderLimit>, held: Option<&Holding>) -> String {
+/// The lines of a `show` command: the quotas, and the current use of every resource.
+pub fn details(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
     let quotas = Some(line("quota", limit)).filter(|line| !line.is_empty());
-    let used = resources(limit, held).map(|one| format!("{} {}", one.name, one.used));
+    let used =
+        resources(limit, usage).map(|resource| format!("{} {}", resource.name, resource.used));
     format!("{}in use: {}\n", quotas.as_deref().unwrap_or("quota: none\n"), used.join(", "))
 }
 
-/// The quotas that are set, as a table cell such as `jobs=1/5,gpus=0/8`. Without `held`, the cell
+/// The quotas that are set, as a table cell such as `jobs=1/5,gpus=0/8`. Without `usage`, the cell
 /// omits the current use.
-pub fn cell(limit: Option<&HolderLimit>, held: Option<&Holding>) -> String {
-    let quota = |Resource { key, used, quota, .. }: Resource| match held {
+pub fn cell(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
+    let describe_quota = |Resource { key, used, quota, .. }: Resource| match usage {
         Some(_) => Some(format!("{key}={used}/{}", quota?)),
         None => Some(format!("{key}={}", quota?)),
     };
-    let quotas: Vec<String> = resources(limit, held).into_iter().filter_map(quota).collect();
+    let quotas: Vec<String> =
+        resources(limit, usage).into_iter().filter_map(describe_quota).collect();
     if quotas.is_empty() { NONE.into() } else { quotas.join(",") }
 }
 
@@ -86,10 +95,12 @@ mod tests {
     #[test]
     fn the_current_use_is_shown_with_each_quota() {
         let limit = HolderLimit { jobs: Some(5), gpu_parts: Some(80_000), ..Default::default() };
-        let held = Holding { jobs: 2, tasks: 1, gpu_parts: 15_000, ..Default::default() };
-        assert_eq!(cell(Some(&limit), Some(&held)), "jobs=2/5,gpus=1.5/8");
+        let usage = Holding { jobs: 2, tasks: 1, gpu_parts: 15_000, ..Default::default() };
+        assert_eq!(cell(Some(&limit), Some(&usage)), "jobs=2/5,gpus=1.5/8");
         assert_eq!(cell(Some(&limit), None), "jobs=5,gpus=8");
-        assert_eq!(cell(None, Some(&held)), "-");
-        assert!(details(None, Some(&held)).starts_with("quota: none\nin use: unfinished jobs 2, "));
+        assert_eq!(cell(None, Some(&usage)), "-");
+        assert!(
+            details(None, Some(&usage)).starts_with("quota: none\nin use: unfinished jobs 2, ")
+        );
     }
 }

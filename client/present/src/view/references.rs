@@ -1,29 +1,37 @@
-//! Warnings about the volumes and jobs that still use a secret or a volume that was removed.
+//! Warnings that a removed secret or volume is still used by volumes or jobs.
 
 use super::access::listed;
 use yard_proto::v1;
 
-/// One warning for each kind of user. `removed` is the object, such as `secret hub`, and `restore`
-/// is the command that creates it again.
-pub fn warnings(removed: &str, restore: &str, found: &v1::GetReferencesResponse) -> Vec<String> {
-    let volumes = (!found.volumes.is_empty()).then(|| {
-        let noun = if found.volumes.len() == 1 { "volume" } else { "volumes" };
-        format!("{noun} {}", listed(found.volumes.iter()))
+/// One warning for each kind of dependent: volumes, waiting jobs and running jobs. `removed_object`
+/// is a phrase such as `secret hub`, and `restore_command` creates the object again.
+pub fn warnings(
+    removed_object: &str,
+    restore_command: &str,
+    references: &v1::GetReferencesResponse,
+) -> Vec<String> {
+    let volumes = (!references.volumes.is_empty()).then(|| {
+        let noun = if references.volumes.len() == 1 { "volume" } else { "volumes" };
+        format!("{noun} {}", listed(references.volumes.iter()))
     });
-    let users = [
+    let dependents = [
         (volumes, "new mounts will fail"),
-        (jobs("waiting", found.waiting.as_ref()), "tasks that start will fail"),
+        (jobs("waiting", references.waiting.as_ref()), "tasks that start will fail"),
         (
-            jobs("running", found.running.as_ref()),
+            jobs("running", references.running.as_ref()),
             "running attempts continue, but retries will fail",
         ),
     ];
-    let warning = |(users, effect): (Option<String>, &str)| {
-        Some(format!("{removed} is used by {}: {effect} until you run `{restore}`", users?))
+    let warning = |(dependents, effect): (Option<String>, &str)| {
+        Some(format!(
+            "{removed_object} is used by {}: {effect} until you run `{restore_command}`",
+            dependents?
+        ))
     };
-    users.into_iter().filter_map(warning).collect()
+    dependents.into_iter().filter_map(warning).collect()
 }
 
+/// Lists the sampled jobs, such as `waiting jobs 3, 4 and 3 more`; `None` if there are none.
 fn jobs(state: &str, sample: Option<&v1::JobSample>) -> Option<String> {
     let sample = sample.filter(|sample| sample.count > 0)?;
     let ids: Vec<String> = sample.job_ids.iter().map(u64::to_string).collect();
@@ -40,12 +48,12 @@ mod tests {
 
     #[test]
     fn each_kind_of_user_gets_a_line() {
-        let found = v1::GetReferencesResponse {
+        let references = v1::GetReferencesResponse {
             volumes: vec!["sets".into()],
             waiting: Some(v1::JobSample { count: 5, job_ids: vec![3, 4] }),
             running: Some(v1::JobSample::default()),
         };
-        let lines = warnings("secret hub", "yard secret set hub", &found);
+        let lines = warnings("secret hub", "yard secret set hub", &references);
         assert_eq!(lines.len(), 2, "{lines:?}");
         assert!(lines[0].starts_with("secret hub is used by volume sets: "), "{lines:?}");
         assert!(lines[1].contains("waiting jobs 3, 4 and 3 more: "), "{lines:?}");

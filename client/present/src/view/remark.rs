@@ -1,4 +1,4 @@
-//! The remarks of an explanation, with their severity.
+//! Separates the remarks in a job's explanation (`yard why`) into notes and warnings.
 
 use yard_proto::v1;
 
@@ -15,7 +15,7 @@ pub enum Remark<'a> {
 }
 
 impl<'a> Remark<'a> {
-    /// Decodes a remark as the API encodes it.
+    /// Classifies a remark from the API by its prefix, and removes that prefix.
     pub fn decode(remark: &'a str) -> Self {
         remark.strip_prefix(WARNING_PREFIX).map_or(Remark::Note(remark), Remark::Warning)
     }

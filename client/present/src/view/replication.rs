@@ -4,7 +4,8 @@ use super::doctor::{Finding, finding};
 use crate::text::{self, count, harmless};
 use yard_proto::v1;
 
-/// The jobs and secrets that items belong to: `secret a/b; jobs 4, 7 and 9 more`.
+/// Lists the secrets and jobs that the affected items belong to: `secret a/b; jobs 4, 7 and 9
+/// more`.
 pub fn affected_text(affected: &v1::AffectedData) -> String {
     let job_ids: Vec<String> = affected.job_ids.iter().map(u64::to_string).collect();
     let lists = [
@@ -14,11 +15,13 @@ pub fn affected_text(affected: &v1::AffectedData) -> String {
     lists.into_iter().flatten().collect::<Vec<String>>().join("; ")
 }
 
-fn names(noun: &str, total: u64, named: &[String]) -> Option<String> {
-    let list = named.join(", ");
-    match (total, total.saturating_sub(named.len() as u64)) {
+/// Lists `names`, which are a sample of `total` objects, and counts the rest. `None` if `total` is
+/// 0.
+fn names(noun: &str, total: u64, sampled_names: &[String]) -> Option<String> {
+    let list = sampled_names.join(", ");
+    match (total, total.saturating_sub(sampled_names.len() as u64)) {
         (0, _) => None,
-        _ if named.is_empty() => Some(count(total, noun)),
+        _ if sampled_names.is_empty() => Some(count(total, noun)),
         (1, _) => Some(format!("{noun} {list}")),
         (_, 0) => Some(format!("{noun}s {list}")),
         (_, more) => Some(format!("{noun}s {list} and {more} more")),
@@ -26,11 +29,11 @@ fn names(noun: &str, total: u64, named: &[String]) -> Option<String> {
 }
 
 /// The progress of `yard cluster remove`.
-pub fn progress(member: u64, removal: &v1::DecommissionMemberResponse) -> String {
+pub fn progress(member_id: u64, removal: &v1::DecommissionMemberResponse) -> String {
     match removal.copies_left {
-        0 => format!("verifying the other copies of the data of coordinator {member}"),
+        0 => format!("verifying the other copies of the data of coordinator {member_id}"),
         items => format!(
-            "moving the data of coordinator {member}: {} left ({})",
+            "moving the data of coordinator {member_id}: {} left ({})",
             count(items, "item"),
             text::bytes(removal.bytes_left)
         ),
@@ -38,11 +41,11 @@ pub fn progress(member: u64, removal: &v1::DecommissionMemberResponse) -> String
 }
 
 /// The findings of `yard doctor`: data that cannot be read, and coordinators that cannot store
-/// their copies. New data is briefly under-replicated, so that is no finding.
+/// their copies. Under-replication is not reported, since it is briefly normal for new data.
 pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     for kind in &status.kinds {
-        let repair = match kind.name.as_str() {
+        let lost_fix = match kind.name.as_str() {
             "keys" => {
                 "copy the key file into a coordinator's `keys` directory, with mode 0600 and the \
                  coordinator's account as its owner; or set the secrets again: yard secret set"
@@ -50,14 +53,15 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
             "code" => "submit the same files again, or cancel the jobs",
             _ => "download the readable files with `yard files get`, then `yard rm` the jobs",
         };
-        let start = "start the coordinators that `yard cluster status` shows as unreachable";
+        let unavailable_fix =
+            "start the coordinators that `yard cluster status` shows as unreachable";
         for (state, affected, fix) in
-            [("lost", &kind.lost, repair), ("unavailable", &kind.unavailable, start)]
+            [("lost", &kind.lost, lost_fix), ("unavailable", &kind.unavailable, unavailable_fix)]
         {
             if let Some(affected) = affected.as_ref().filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
-                let of = affected_text(affected);
-                findings.push(finding(harmless(&format!("{state}: {items} ({of})")), fix));
+                let owners = affected_text(affected);
+                findings.push(finding(harmless(&format!("{state}: {items} ({owners})")), fix));
             }
         }
     }
@@ -75,14 +79,15 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
     findings
 }
 
-/// The files that would be lost with a node, as a sentence. None: there are none.
+/// A sentence that names the files which would be lost with a node; `None` if there are no such
+/// files.
 pub fn only_on_node(node: &str, status: &v1::ReplicationStatusResponse) -> Option<String> {
     let kinds = [("outputs", &status.uncopied), ("logs", &status.uncopied_logs)];
-    let named = kinds.into_iter().filter_map(|(kind, jobs)| {
-        let jobs = jobs.as_ref().filter(|jobs| jobs.jobs > 0)?;
-        Some(format!("{kind} of {}", affected_text(jobs)))
+    let descriptions = kinds.into_iter().filter_map(|(kind, affected)| {
+        let affected = affected.as_ref().filter(|affected| affected.jobs > 0)?;
+        Some(format!("{kind} of {}", affected_text(affected)))
     });
-    let files = named.collect::<Vec<String>>().join(" and ");
+    let files = descriptions.collect::<Vec<String>>().join(" and ");
     (!files.is_empty()).then(|| {
         if status.is_confirmed_by_node {
             format!("{node} has the only copy of {files}")
@@ -92,15 +97,16 @@ pub fn only_on_node(node: &str, status: &v1::ReplicationStatusResponse) -> Optio
     })
 }
 
-/// The lines of `yard cluster status` about stored data, and about learners that lack some.
+/// The lines of `yard cluster status` about stored data, and about learners that have yet to fetch
+/// required data.
 pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Member]) -> String {
     let mut lines = Vec::new();
     for kind in &status.kinds {
         for (state, affected) in states(kind) {
             if let Some(affected) = affected.filter(|affected| affected.items > 0) {
                 let items = count(affected.items, &kind.noun);
-                let of = affected_text(affected);
-                lines.push(format!("{}: {items} ({of})", state.replace('_', "-")));
+                let owners = affected_text(affected);
+                lines.push(format!("{}: {items} ({owners})", state.replace('_', "-")));
             }
         }
     }
@@ -118,10 +124,10 @@ pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Membe
     for storage in &status.members {
         let id = storage.member_id;
         let member = members.iter().find(|member| member.id == id);
-        if let Some(lacks) = member.and_then(|member| blocks_vote(member, storage)) {
+        if let Some(missing_data) = member.and_then(|member| blocks_vote(member, storage)) {
             lines.push(format!(
                 "note: coordinator {id} cannot vote until it has fetched the keys and code of: {}",
-                affected_text(lacks)
+                affected_text(missing_data)
             ));
         }
         for problem in &storage.history_problems {
@@ -136,19 +142,23 @@ pub(super) fn lines(status: &v1::ReplicationStatusResponse, members: &[v1::Membe
                  they are not counted"
             ));
         }
-        // Otherwise the table of coordinators shows it.
-        if !storage.unreachable.is_empty() && member.is_none_or(|m| m.unreachable.is_empty()) {
-            let why = &storage.unreachable;
-            lines.push(format!("note: the copies of coordinator {id} are not counted: {why}"));
+        // If the coordinator itself is unreachable, the table of coordinators already shows that.
+        if !storage.unreachable.is_empty()
+            && member.is_none_or(|member| member.unreachable.is_empty())
+        {
+            let reason = &storage.unreachable;
+            lines.push(format!("note: the copies of coordinator {id} are not counted: {reason}"));
         }
     }
     lines.iter().map(|line| harmless(line).replace('\n', " ") + "\n").collect()
 }
 
+/// A coordinator's problems, except those of its history database, which are reported separately.
 fn replication_problems(storage: &v1::MemberStorage) -> impl Iterator<Item = &String> {
     storage.problems.iter().filter(|problem| !storage.history_problems.contains(problem))
 }
 
+/// The items of one kind that are not fully replicated, by the JSON name of their state.
 pub(crate) fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::AffectedData>); 3] {
     [
         ("lost", kind.lost.as_ref()),
@@ -157,13 +167,14 @@ pub(crate) fn states(kind: &v1::StoredKind) -> [(&'static str, Option<&v1::Affec
     ]
 }
 
-/// The data that a learner needs before it votes.
+/// The data that a learner must still fetch before it can vote; `None` if nothing is missing, or if
+/// `member` is not a learner or is being removed.
 pub(crate) fn blocks_vote<'a>(
     member: &v1::Member,
     storage: &'a v1::MemberStorage,
 ) -> Option<&'a v1::AffectedData> {
     let is_learner = member.role() == v1::MemberRole::Learner && !member.leaves;
-    storage.lacks_required.as_ref().filter(|lacks| is_learner && lacks.items > 0)
+    storage.lacks_required.as_ref().filter(|missing_data| is_learner && missing_data.items > 0)
 }
 
 #[cfg(test)]
@@ -191,7 +202,8 @@ mod tests {
         assert!(lines(&status, &[]).contains("a copy of some outputs of job 4"));
         let unconfirmed = "n1 cannot be queried, and may have the only copy of outputs of job 4";
         assert_eq!(only_on_node("n1", &status).unwrap(), unconfirmed);
-        (status.uncopied_logs, status.is_confirmed_by_node) = (Some(jobs(2, &[4, 7])), true);
+        status.uncopied_logs = Some(jobs(2, &[4, 7]));
+        status.is_confirmed_by_node = true;
         let confirmed = "n1 has the only copy of outputs of job 4 and logs of jobs 4, 7";
         assert_eq!(only_on_node("n1", &status).unwrap(), confirmed);
     }
@@ -214,12 +226,13 @@ mod tests {
 
         status.kinds[0].lost = Some(jobs(1, &[4]));
         let secret_names = vec!["default/hub".to_string()];
-        let key = v1::AffectedData { items: 1, secrets: 1, secret_names, ..Default::default() };
-        let under_replicated = Some(key.clone());
+        let affected_key =
+            v1::AffectedData { items: 1, secrets: 1, secret_names, ..Default::default() };
+        let under_replicated = Some(affected_key.clone());
         status.kinds.push(v1::StoredKind { under_replicated, ..kind("keys", "encryption key") });
         status.members.push(v1::MemberStorage {
             member_id: 2,
-            lacks_required: Some(key),
+            lacks_required: Some(affected_key),
             problems: vec!["the disk is full".into()],
             ..Default::default()
         });
@@ -233,9 +246,10 @@ mod tests {
              secret default/hub\n\
              warning: coordinator 2 cannot replicate data: the disk is full\n"
         );
-        let problems: Vec<String> = findings(&status).into_iter().map(|it| it.problem).collect();
-        let full = "coordinator 2 cannot replicate data: the disk is full";
-        assert_eq!(problems, ["lost: 2 code bundles (job 4)", full]);
+        let problems: Vec<String> =
+            findings(&status).into_iter().map(|finding| finding.problem).collect();
+        let disk_full = "coordinator 2 cannot replicate data: the disk is full";
+        assert_eq!(problems, ["lost: 2 code bundles (job 4)", disk_full]);
         let value = crate::json::to_value(crate::json::Replication::new(&status, &members));
         assert_eq!(value["healthy"], false);
         assert_eq!(value["kinds"]["code"]["lost"]["job_ids"], json!([4]));

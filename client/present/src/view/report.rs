@@ -1,4 +1,4 @@
-//! An explanation for people, as blocks that the CLI prints as text and the portal as HTML.
+//! A human-readable explanation, as blocks that the CLI prints as text and the portal as HTML.
 
 /// A part of an explanation. Its text has no control characters from jobs or nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub enum Block {
 
 /// The blocks as indented text.
 pub fn render(blocks: &[Block]) -> String {
-    let text = |block: &Block| match block {
+    let render_block = |block: &Block| match block {
         Block::Statement(text) => format!("{text}\n"),
         Block::Detail(text) => format!("  {text}\n"),
         Block::Subdetail(text) => format!("    {text}\n"),
@@ -27,13 +27,14 @@ pub fn render(blocks: &[Block]) -> String {
         Block::Warning(text) => bullet(&format!("warning: {text}")),
         Block::Log(text) => format!("    | {text}\n"),
     };
-    blocks.iter().map(text).collect()
+    blocks.iter().map(render_block).collect()
 }
 
+/// Formats a text as a list item, with a dash before its first line.
 fn bullet(text: &str) -> String {
-    let line = |(index, line): (usize, &str)| {
+    let indent_line = |(index, line): (usize, &str)| {
         let mark = if index == 0 { "- " } else { "  " };
         format!("  {mark}{}\n", line.trim_end())
     };
-    text.lines().enumerate().map(line).collect()
+    text.lines().enumerate().map(indent_line).collect()
 }

@@ -1,4 +1,4 @@
-//! Results of the tasks of a job: a row for each, with its parameters.
+//! The results of a job's tasks: a row for each task, with its parameters.
 
 use crate::json::{self, to_value};
 use crate::output::{Format, Listing, Row, column};
@@ -11,35 +11,38 @@ use yard_proto::v1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Took {
     ms: u64,
-    /// Whether that is of several tasks together: each of them took no longer.
+    /// Whether `ms` covers several tasks of a chain, and so is only an upper bound for each of
+    /// them.
     together: bool,
 }
 
-/// A row for each task. `attempts` tell how long they took, as far as that is remembered.
+/// A row for each task. The durations come from `attempts`; a task whose last attempt is not among
+/// them has none.
 pub fn listing(
-    job: u64,
+    job_id: u64,
     runs: &[v1::TaskRun],
     attempts: &[v1::Attempt],
     spec: Option<&JobSpec>,
     format: Format,
 ) -> Listing {
-    // People paste the command into a shell, where brackets are a pattern; programs split it.
-    let shown = |task: u32| match format {
-        Format::Table | Format::Wide => text::quoted(&format!("{job}[{task}]")),
-        _ => format!("{job}[{task}]"),
+    // People paste the command from a table into a shell, where unquoted brackets are a glob
+    // pattern. Programs split it at spaces, so the other formats have no quotes.
+    let task_reference = |task: u32| match format {
+        Format::Table | Format::Wide => text::quoted(&format!("{job_id}[{task}]")),
+        _ => format!("{job_id}[{task}]"),
     };
-    let took = durations(attempts);
+    let duration_by_attempt = durations(attempts);
     let tasks = || {
         runs.iter().flat_map(|run| {
             let range = run.tasks.unwrap_or_default();
             (range.first..range.first.saturating_add(range.len)).map(move |task| (task, run))
         })
     };
-    let parameters = |task: u32| spec.map(|spec| spec.parameters(task)).unwrap_or_default();
-    // All tasks of a job have the same parameters.
-    let first = tasks().next().map(|(task, _)| parameters(task)).unwrap_or_default();
+    let parameters_of = |task: u32| spec.map(|spec| spec.parameters(task)).unwrap_or_default();
+    // All tasks of a job have the same parameter names, so the first task's give the columns.
+    let first_parameters = tasks().next().map(|(task, _)| parameters_of(task)).unwrap_or_default();
     let mut columns = vec![column("TASK").right()];
-    columns.extend(first.iter().map(|(name, _)| column((*name).to_string())));
+    columns.extend(first_parameters.iter().map(|(name, _)| column((*name).to_string())));
     columns.extend([
         column("STATE"),
         column("EXIT").cause(),
@@ -48,8 +51,8 @@ pub fn listing(
         column("OUTPUT"),
     ]);
     let rows = tasks().map(|(task, run)| {
-        let took = took.get(&(task, run.attempt)).copied();
-        row(&shown(task), task, run, &parameters(task), took, &first)
+        let duration = duration_by_attempt.get(&(task, run.attempt)).copied();
+        row(&task_reference(task), task, run, &parameters_of(task), duration, &first_parameters)
     });
     let rows = rows.collect();
     Listing { kind: "Result", columns, rows }
@@ -62,57 +65,59 @@ pub fn parameters(
     task: u32,
 ) -> BTreeMap<String, String> {
     let sampled = details.search.as_ref().and_then(|search| {
-        Some(super::search::parameters(search, search.trials.iter().find(|it| it.task == task)?))
+        let trial = search.trials.iter().find(|trial| trial.task == task)?;
+        Some(super::search::parameters(search, trial))
     });
-    let all = sampled.or(spec.map(|spec| spec.parameters(task))).unwrap_or_default();
-    all.into_iter().map(|(name, value)| (name.into(), value)).collect()
+    let parameters = sampled.or(spec.map(|spec| spec.parameters(task))).unwrap_or_default();
+    parameters.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 
-/// How long attempts took, by task and attempt.
+/// The durations of finished attempts, by task index and attempt number.
 fn durations(attempts: &[v1::Attempt]) -> BTreeMap<(u32, u32), Took> {
-    let mut found = BTreeMap::new();
+    let mut durations = BTreeMap::new();
     for attempt in attempts {
         let (Some(started), Some(ended)) = (&attempt.started, &attempt.ended) else { continue };
         let range = attempt.tasks.unwrap_or_default();
         let ms = ended.cluster_ms.saturating_sub(started.cluster_ms);
-        let took = Took { ms, together: range.len > 1 };
+        let duration = Took { ms, together: range.len > 1 };
         for task in range.first..range.first.saturating_add(range.len) {
-            found.insert((task, attempt.attempt), took);
+            durations.insert((task, attempt.attempt), duration);
         }
     }
-    found
+    durations
 }
 
+/// The row of one task. The names in `parameter_columns` give the order of the parameter cells.
 fn row(
-    shown: &str,
+    task_reference: &str,
     task: u32,
     run: &v1::TaskRun,
     parameters: &[(&str, String)],
-    took: Option<Took>,
-    columns: &[(&str, String)],
+    duration: Option<Took>,
+    parameter_columns: &[(&str, String)],
 ) -> Row {
     let value_of = |name: &str| {
-        let found = parameters.iter().find(|(known, _)| *known == name);
-        found.map_or(String::new(), |(_, value)| value.clone())
+        let parameter = parameters.iter().find(|(parameter_name, _)| *parameter_name == name);
+        parameter.map_or(String::new(), |(_, value)| value.clone())
     };
     let state = text::task_state(run.state);
-    let duration = took.map_or(NONE.into(), |took| {
-        let most = if took.together { "<" } else { "" };
-        format!("{most}{}", text::span(took.ms))
+    let duration_cell = duration.map_or(NONE.into(), |duration| {
+        let less_than = if duration.together { "<" } else { "" };
+        format!("{less_than}{}", text::span(duration.ms))
     });
-    // Where a node keeps it is the node's business; this reads it from there.
-    let output = match run.attempt {
+    // The `OUTPUT` column has the command that prints the logs, rather than their path on a node.
+    let logs_command = match run.attempt {
         0 => NONE.to_string(),
-        _ => format!("yard logs {shown}"),
+        _ => format!("yard logs {task_reference}"),
     };
     let mut cells = vec![task.to_string()];
-    cells.extend(columns.iter().map(|(name, _)| value_of(name)));
+    cells.extend(parameter_columns.iter().map(|(name, _)| value_of(name)));
     cells.extend([
         state.clone(),
         run.cause.as_ref().map_or(NONE.into(), text::cause_code),
         run.attempt.to_string(),
-        duration,
-        output,
+        duration_cell,
+        logs_command,
     ]);
     Row {
         cells,
@@ -121,8 +126,8 @@ fn row(
             state,
             cause: run.cause.as_ref().map(json::Cause::from),
             attempt: run.attempt,
-            duration_ms: took.map(|took| took.ms),
-            duration_is_bound: took.is_some_and(|took| took.together),
+            duration_ms: duration.map(|duration| duration.ms),
+            duration_is_bound: duration.is_some_and(|duration| duration.together),
             parameters: parameters
                 .iter()
                 .map(|(name, value)| (name.to_string(), value.clone()))
@@ -142,13 +147,13 @@ mod tests {
         v1::TaskRun { tasks, state: state.into(), attempt: 1, ..v1::TaskRun::default() }
     }
 
-    fn attempt(first: u32, len: u32, number: u32, took_ms: u64) -> v1::Attempt {
-        let at = |cluster_ms| Some(v1::Stamp { cluster_ms, wall_ms: cluster_ms });
+    fn attempt(first: u32, len: u32, number: u32, duration_ms: u64) -> v1::Attempt {
+        let stamp = |cluster_ms| Some(v1::Stamp { cluster_ms, wall_ms: cluster_ms });
         v1::Attempt {
             tasks: Some(v1::TaskRange { first, len }),
             attempt: number,
-            started: at(100),
-            ended: at(100 + took_ms),
+            started: stamp(100),
+            ended: stamp(100 + duration_ms),
             ..v1::Attempt::default()
         }
     }
@@ -156,9 +161,9 @@ mod tests {
     #[test]
     fn each_task_has_a_row_with_parameters_and_duration() {
         let runs = [run(0, 3, v1::TaskState::Succeeded), run(3, 1, v1::TaskState::Failed)];
-        let list = [attempt(0, 2, 1, 40), attempt(2, 1, 2, 70_000), attempt(3, 1, 1, 70_000)];
+        let attempts = [attempt(0, 2, 1, 40), attempt(2, 1, 2, 70_000), attempt(3, 1, 1, 70_000)];
         let spec = JobSpec::from_yaml("command: x\nsweep: { lr: [1, 2], Seed: 0..1 }\n").unwrap();
-        let text = listing(7, &runs, &list, Some(&spec), Format::Csv).render(Format::Csv);
+        let text = listing(7, &runs, &attempts, Some(&spec), Format::Csv).render(Format::Csv);
         let expected = "\
 task,lr,seed,state,exit,try,duration,output
 0,1,0,Succeeded,-,1,<0.04s,yard logs 7[0]
@@ -167,7 +172,7 @@ task,lr,seed,state,exit,try,duration,output
 3,2,1,Failed,-,1,1m10s,yard logs 7[3]
 ";
         assert_eq!(text, expected);
-        let table = listing(7, &runs, &list, Some(&spec), Format::Table).render(Format::Table);
+        let table = listing(7, &runs, &attempts, Some(&spec), Format::Table).render(Format::Table);
         assert!(table.contains("  yard logs '7[0]'\n"), "{table}");
     }
 
@@ -175,12 +180,13 @@ task,lr,seed,state,exit,try,duration,output
     fn rows_of_parameters_are_columns() {
         let yaml = "command: x\narray: { each: [{a: 1, b: x}, {b: z, a: 2}] }\n";
         let spec = JobSpec::from_yaml(yaml).unwrap();
-        let list = listing(7, &[run(0, 2, v1::TaskState::Queued)], &[], Some(&spec), Format::Csv);
-        let text = list.render(Format::Csv);
+        let results =
+            listing(7, &[run(0, 2, v1::TaskState::Queued)], &[], Some(&spec), Format::Csv);
+        let text = results.render(Format::Csv);
         assert!(text.contains("\n1,2,z,Queued,-,1,-,"), "{text}");
-        let json = list.render(Format::Jsonl);
+        let json = results.render(Format::Jsonl);
         assert!(json.contains(r#""parameters":{"a":"2","b":"z"}"#), "{json}");
-        let plain = listing(7, &[run(0, 1, v1::TaskState::Queued)], &[], None, Format::Csv);
-        assert!(plain.render(Format::Csv).starts_with("task,state,exit,"));
+        let without_spec = listing(7, &[run(0, 1, v1::TaskState::Queued)], &[], None, Format::Csv);
+        assert!(without_spec.render(Format::Csv).starts_with("task,state,exit,"));
     }
 }

@@ -6,7 +6,7 @@ use crate::output::{Item, Listing, Row, column};
 use crate::text::{self, NONE};
 use yard_proto::v1;
 
-/// The width of the longest bar.
+/// The width of the longest usage bar, in characters.
 const BAR: u64 = 20;
 
 pub(crate) fn backfill(policy: &v1::QueuePolicy) -> &'static str {
@@ -21,35 +21,49 @@ pub(crate) fn backfill(policy: &v1::QueuePolicy) -> &'static str {
 #[must_use]
 pub fn policy_lines(queue: &v1::Queue) -> String {
     let Some(policy) = &queue.policy else { return String::new() };
-    let after = |ms| if ms == 0 { "never".into() } else { format!("after {}", text::span(ms)) };
-    let on = |is_on| if is_on { "on" } else { "off" };
-    let is_default = queue.settings.as_ref().is_some_and(|settings| settings.preemptible);
-    let which = if is_default { "by default" } else { "on request" };
-    let warn = after(policy.idle_gpu_warn_ms());
-    let stop = after(policy.idle_gpu_stop_ms());
+    let describe_delay = |delay_ms| {
+        if delay_ms == 0 { "never".into() } else { format!("after {}", text::span(delay_ms)) }
+    };
+    let on_off = |is_on| if is_on { "on" } else { "off" };
+    let is_preemptible_by_default =
+        queue.settings.as_ref().is_some_and(|settings| settings.preemptible);
+    let when_preemptible = if is_preemptible_by_default { "by default" } else { "on request" };
+    let warn_delay = describe_delay(policy.idle_gpu_warn_ms());
+    let stop_delay = describe_delay(policy.idle_gpu_stop_ms());
     [
         format!("backfill: {}, depth {}\n", backfill(policy), policy.backfill_depth()),
-        format!("fair share: {}; aging: {}\n", on(policy.fair_share()), after(policy.aging_ms())),
-        format!("preemption: {}; jobs are preemptible {which}, ", on(policy.preemption())),
+        format!(
+            "fair share: {}; aging: {}\n",
+            on_off(policy.fair_share()),
+            describe_delay(policy.aging_ms())
+        ),
+        format!(
+            "preemption: {}; jobs are preemptible {when_preemptible}, ",
+            on_off(policy.preemption())
+        ),
         format!("after running {}\n", text::duration(policy.min_run_ms())),
-        format!("GPUs below {}%: warn {warn}, stop {stop}\n", policy.idle_gpu_below_percent()),
+        format!(
+            "GPUs below {}%: warn {warn_delay}, stop {stop_delay}\n",
+            policy.idle_gpu_below_percent()
+        ),
     ]
     .concat()
 }
 
-/// The cluster-wide settings.
+/// The cluster-wide scheduler settings.
 #[must_use]
-pub fn settings(answer: &v1::GetSchedulingResponse) -> Item {
-    let mut out = format!("fair-share half-life: {}\n", text::span(answer.half_life_ms));
-    for v1::TopologyLevel { label, domains, nodes } in &answer.topology {
+pub fn settings(response: &v1::GetSchedulingResponse) -> Item {
+    let mut out = format!("fair-share half-life: {}\n", text::span(response.half_life_ms));
+    for v1::TopologyLevel { label, domains, nodes } in &response.topology {
         let nodes = text::count((*nodes).into(), "node");
         let domains = text::count((*domains).into(), "domain");
         out += &format!("topology level {}: {nodes} in {domains}\n", text::harmless(label));
     }
-    Item::new("Scheduler", "scheduler".into(), to_value(json::Scheduler::from(answer)), out)
+    Item::new("Scheduler", "scheduler".into(), to_value(json::Scheduler::from(response)), out)
 }
 
-/// Workspaces and their users. The bar shows the usage per weight, of which the lowest goes first.
+/// The fair-share table of workspaces and their users. The bar shows usage divided by weight; the
+/// workspace with the lowest value is scheduled first.
 #[must_use]
 pub fn shares(shares: &[v1::FairShare]) -> Listing {
     let columns = vec![
@@ -61,68 +75,78 @@ pub fn shares(shares: &[v1::FairShare]) -> Listing {
         column("AVERAGE").right(),
         column("USAGE/WEIGHT"),
     ];
-    let usage =
-        |it: &v1::FairShare| (it.running_milli + it.average_milli).checked_div(it.weight.into());
-    let most = shares.iter().filter_map(usage).max().unwrap_or(0).max(1);
+    let usage_per_weight = |share: &v1::FairShare| {
+        (share.running_milli + share.average_milli).checked_div(share.weight.into())
+    };
+    let highest_usage = shares.iter().filter_map(usage_per_weight).max().unwrap_or(0).max(1);
     let or_none = |text: String| if text.is_empty() { NONE.into() } else { text };
-    let row = |it: &v1::FairShare| {
-        let gpus = text::gpus(it.guaranteed_gpu_parts);
-        let cpus = text::cpus(it.guaranteed_cpu_milli);
-        let parts = [
-            (it.guaranteed_gpu_parts, format!("{gpus} GPUs")),
-            (it.guaranteed_cpu_milli, format!("{cpus} CPUs")),
+    let row = |share: &v1::FairShare| {
+        let gpus = text::gpus(share.guaranteed_gpu_parts);
+        let cpus = text::cpus(share.guaranteed_cpu_milli);
+        let guarantees = [
+            (share.guaranteed_gpu_parts > 0).then(|| format!("{gpus} GPUs")),
+            (share.guaranteed_cpu_milli > 0).then(|| format!("{cpus} CPUs")),
         ];
-        let [running, average] =
-            [it.running_milli, it.average_milli].map(|milli| milli as f64 / 1e3);
-        let weight = it.user.is_empty().then_some(it.weight);
+        let running = share.running_milli as f64 / 1e3;
+        let average = share.average_milli as f64 / 1e3;
+        let weight = share.user.is_empty().then_some(share.weight);
         Row {
             cells: vec![
-                it.workspace.clone(),
-                or_none(it.user.clone()),
+                share.workspace.clone(),
+                or_none(share.user.clone()),
                 or_none(some_of(weight)),
-                or_none(some_of(parts.iter().filter(|part| part.0 > 0).map(|part| &part.1))),
+                or_none(some_of(guarantees.into_iter().flatten())),
                 format!("{running:.2}"),
                 format!("{average:.2}"),
-                "#".repeat((usage(it).unwrap_or(0) * BAR).div_ceil(most) as usize),
+                "#".repeat(
+                    (usage_per_weight(share).unwrap_or(0) * BAR).div_ceil(highest_usage) as usize
+                ),
             ],
-            value: to_value(json::FairShare::from(it)),
-            name: format!("{}/{}", it.workspace, it.user).trim_end_matches('/').into(),
+            value: to_value(json::FairShare::from(share)),
+            name: format!("{}/{}", share.workspace, share.user).trim_end_matches('/').into(),
             ..Row::default()
         }
     };
     Listing { kind: "FairShare", columns, rows: shares.iter().map(row).collect() }
 }
 
-/// `time` formats milliseconds since 1970 for the table.
+/// The table of reservations. `format_time` formats a time in Unix milliseconds.
 #[must_use]
-pub fn reservations(all: &[v1::Reservation], time: impl Fn(u64) -> String) -> Listing {
+pub fn reservations(
+    reservations: &[v1::Reservation],
+    format_time: impl Fn(u64) -> String,
+) -> Listing {
     let columns = ["NAME", "WORKSPACE", "STATE", "FROM", "FOR", "POOL", "NODES"].map(column).into();
-    let visible = |name: &str| if name.is_empty() { NONE.into() } else { name.to_string() };
-    let row = |it: &v1::Reservation| Row {
+    // The name and the workspace are empty if the caller may not see the workspace.
+    let or_none = |name: &str| if name.is_empty() { NONE.into() } else { name.to_string() };
+    let row = |reservation: &v1::Reservation| Row {
         cells: vec![
-            visible(&it.name),
-            visible(&it.workspace),
-            if it.active { "Active" } else { "Planned" }.into(),
-            time(it.from_wall_ms),
-            text::span(it.until_wall_ms.saturating_sub(it.from_wall_ms)),
-            it.pool.clone(),
-            some_of(&it.nodes),
+            or_none(&reservation.name),
+            or_none(&reservation.workspace),
+            if reservation.active { "Active" } else { "Planned" }.into(),
+            format_time(reservation.from_wall_ms),
+            text::span(reservation.until_wall_ms.saturating_sub(reservation.from_wall_ms)),
+            reservation.pool.clone(),
+            some_of(&reservation.nodes),
         ],
-        value: to_value(json::Reservation::from(it)),
-        name: it.name.clone(),
+        value: to_value(json::Reservation::from(reservation)),
+        name: reservation.name.clone(),
         ..Row::default()
     };
-    Listing { kind: "Reservation", columns, rows: all.iter().map(row).collect() }
+    Listing { kind: "Reservation", columns, rows: reservations.iter().map(row).collect() }
 }
 
-/// Missing nodes, and jobs that a reservation will stop.
-pub fn reservation_warnings(one: &v1::Reservation) -> impl Iterator<Item = String> {
-    let name = &one.name;
-    let nodes = one.nodes.len();
-    let wanted = one.nodes_requested as usize;
+/// Warnings that a reservation has fewer nodes than requested, or will preempt running jobs.
+pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item = String> {
+    let name = &reservation.name;
+    let reserved = reservation.nodes.len();
+    let requested = reservation.nodes_requested as usize;
     let name = if name.is_empty() { "of another workspace" } else { name };
-    let jobs = some_of(&one.conflicting_job_ids);
-    let short = format!("reservation {name} has only {nodes} of {wanted} nodes");
-    let stops = format!("reservation {name} preempts these jobs if they run at its start: {jobs}");
-    (nodes < wanted).then_some(short).into_iter().chain((!jobs.is_empty()).then_some(stops))
+    let jobs = some_of(&reservation.conflicting_job_ids);
+    let shortage = (reserved < requested)
+        .then(|| format!("reservation {name} has only {reserved} of {requested} nodes"));
+    let preemption = (!jobs.is_empty()).then(|| {
+        format!("reservation {name} preempts these jobs if they run at its start: {jobs}")
+    });
+    shortage.into_iter().chain(preemption)
 }

@@ -7,16 +7,17 @@ use crate::text::{self, NONE};
 use std::collections::BTreeMap;
 use yard_proto::v1::{self, SearchStatus, Trial, TrialState};
 
-/// Trials that a leaderboard shows, and running ones in addition to those.
+/// The number of best trials that a leaderboard shows. It adds at most as many running trials.
 const LEADERS: usize = 5;
-/// Equal results from which a search seems to have no effect.
+/// The number of trials with identical results from which the program is suspected of ignoring its
+/// parameters.
 const SUSPICIOUS_TIES: usize = 3;
 
-/// The word for the state of a trial.
+/// The name of a trial's state, such as `Running`.
 #[must_use]
 pub fn state(trial: &Trial) -> String {
     text::word(
-        TrialState::try_from(trial.state).ok().map(|it| it.as_str_name()),
+        TrialState::try_from(trial.state).ok().map(|trial_state| trial_state.as_str_name()),
         trial.state,
         "TRIAL_STATE_",
     )
@@ -33,12 +34,17 @@ pub fn best(search: &SearchStatus) -> Option<&Trial> {
     search.trials.first().filter(|_| search.has_best)
 }
 
-/// Replaces the values of running trials by their latest ones.
+/// Updates the value and step of each running trial from the task's latest metrics, if they are
+/// newer.
 pub fn update(search: &mut SearchStatus, latest: &[v1::TaskMetrics]) {
-    for trial in search.trials.iter_mut().filter(|it| it.state() == TrialState::Running) {
-        let mut values = latest.iter().filter(|it| it.task == trial.task).flat_map(|it| &it.values);
-        if let Some(newer) = values.find(|it| it.name == search.metric && it.step > trial.step) {
-            (trial.value, trial.step) = (Some(newer.value), newer.step);
+    for trial in search.trials.iter_mut().filter(|trial| trial.state() == TrialState::Running) {
+        let trial_metrics = latest.iter().filter(|metrics| metrics.task == trial.task);
+        let mut values = trial_metrics.flat_map(|metrics| &metrics.values);
+        if let Some(newer) =
+            values.find(|value| value.name == search.metric && value.step > trial.step)
+        {
+            trial.value = Some(newer.value);
+            trial.step = newer.step;
         }
     }
 }
@@ -50,14 +56,14 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
     columns.extend([column(search.metric.clone()).right(), column("STEP").right()]);
     columns.extend(search.parameters.iter().cloned().map(column));
     let row = |trial: &Trial| {
-        let result = match (trial.value, format) {
+        let value_and_step = match (trial.value, format) {
             (Some(value), Format::Csv) => [super::metrics::exact(value), trial.step.to_string()],
             (Some(value), _) => [number(value), trial.step.to_string()],
             (None, Format::Csv) => Default::default(),
             (None, _) => [NONE.into(), NONE.into()],
         };
         let cells = [trial.job_id.to_string(), trial.task.to_string(), state(trial)];
-        let cells = [&cells[..], &result, &trial.values].concat();
+        let cells = [&cells[..], &value_and_step, &trial.values].concat();
         Row {
             cells,
             value: to_value(json::Trial::new(search, trial)),
@@ -68,21 +74,22 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
     Listing { kind: "Trial", columns, rows: search.trials.iter().map(row).collect() }
 }
 
-/// The job's own trials by state, as in `2 running, 9 stopped of 60 trials`.
+/// Counts the trials by state, as in `2 running, 9 stopped of 60 trials`. Trials of other jobs in
+/// `search` are not counted.
 pub(super) fn counts(job: &v1::Job, search: &SearchStatus) -> String {
     let mut counts: BTreeMap<_, u32> = BTreeMap::new();
-    for trial in search.trials.iter().filter(|it| it.job_id == job.id) {
+    for trial in search.trials.iter().filter(|trial| trial.job_id == job.id) {
         *counts.entry((trial.state, state(trial).to_lowercase())).or_default() += 1;
     }
     let counts: Vec<_> =
         counts.iter().map(|((_, state), count)| format!("{count} {state}")).collect();
     let counts = if counts.is_empty() { "0".into() } else { counts.join(", ") };
-    let hours =
+    let gpu_hours =
         (search.gpu_hours > 0.0).then(|| format!("; {} GPU-hours", number(search.gpu_hours)));
     format!(
         "{counts} of {}{}",
         text::count(job.task_count.into(), "trial"),
-        hours.unwrap_or_default()
+        gpu_hours.unwrap_or_default()
     )
 }
 
@@ -91,7 +98,7 @@ pub(super) fn counts(job: &v1::Job, search: &SearchStatus) -> String {
 pub fn best_line(search: &SearchStatus) -> Option<String> {
     let trial = best(search)?;
     let values: Vec<_> =
-        parameters(search, trial).iter().map(|(name, it)| format!("{name}={it}")).collect();
+        parameters(search, trial).iter().map(|(name, value)| format!("{name}={value}")).collect();
     let metric = &search.metric;
     let value = number(trial.value?);
     Some(format!(
@@ -105,16 +112,18 @@ pub fn best_line(search: &SearchStatus) -> Option<String> {
 /// The table of the best trials, followed by running ones, without colors.
 #[must_use]
 pub fn leaderboard(search: &SearchStatus) -> String {
-    let running = search.trials.iter().skip(LEADERS).filter(|it| it.state() == TrialState::Running);
+    let running =
+        search.trials.iter().skip(LEADERS).filter(|trial| trial.state() == TrialState::Running);
     let trials = search.trials.iter().take(LEADERS).chain(running.take(LEADERS)).cloned().collect();
     let listing = listing(&SearchStatus { trials, ..search.clone() }, Format::Table);
     anstream::adapter::strip_str(&listing.render(Format::Table)).to_string()
 }
 
-/// What the search decided for a task, if that is why it does not run.
+/// Explains that the search has stopped or paused a task's trial, or has not sampled its parameters
+/// yet; `None` if the search does not keep the task from running.
 #[must_use]
 pub fn decision(search: &SearchStatus, task: u32) -> Option<String> {
-    let Some(trial) = search.trials.iter().find(|it| it.task == task) else {
+    let Some(trial) = search.trials.iter().find(|trial| trial.task == task) else {
         return Some("the trial has no parameters: they are sampled when it can start".into());
     };
     let metric = &search.metric;
@@ -131,39 +140,44 @@ pub fn decision(search: &SearchStatus, task: u32) -> Option<String> {
     ))
 }
 
+/// Warnings about trials that failed or reported no usable value, and about a search without a
+/// useful result.
 pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
     let metric = &search.metric;
     let mut warnings = Vec::new();
-    let mut warn = |applies: fn(&Trial) -> bool, problem: &str, fix: &str| {
-        let tasks =
-            search.trials.iter().filter(|it| it.job_id == job.id && applies(it)).map(|it| it.task);
-        if let Some(first) = tasks.clone().min() {
+    let mut warn_about_trials = |is_affected: fn(&Trial) -> bool, problem: &str, fix: &str| {
+        let trials =
+            search.trials.iter().filter(|trial| trial.job_id == job.id && is_affected(trial));
+        let tasks = trials.map(|trial| trial.task);
+        if let Some(first_task) = tasks.clone().min() {
             let count = text::count(tasks.count() as u64, "trial");
-            warnings.push(format!("{count} {problem}; {fix} '{}[{first}]'", job.id));
+            warnings.push(format!("{count} {problem}; {fix} '{}[{first_task}]'", job.id));
         }
     };
-    warn(|it| it.state() == TrialState::Failed, "failed", "see yard logs");
-    warn(
-        |it| it.state() == TrialState::Succeeded && it.value.is_none(),
+    warn_about_trials(|trial| trial.state() == TrialState::Failed, "failed", "see yard logs");
+    warn_about_trials(
+        |trial| trial.state() == TrialState::Succeeded && trial.value.is_none(),
         &format!("never reported {metric} from rank 0, or from metrics.rank"),
         "compare search.metric with yard metrics",
     );
-    warn(
-        |it| it.value.is_some_and(|it| !it.is_finite()),
+    warn_about_trials(
+        |trial| trial.value.is_some_and(|value| !value.is_finite()),
         "reported NaN or infinity",
         "see yard metrics",
     );
-    warn(
-        |it| it.lacks_checkpoint,
+    warn_about_trials(
+        |trial| trial.lacks_checkpoint,
         "had no checkpoint when paused, and must start over if promoted",
         "save one on request, and see yard logs",
     );
-    let finished = search.trials.iter().filter(|it| it.state() == TrialState::Succeeded);
-    let values: Vec<f64> = finished.filter_map(|it| it.value).collect();
-    let agree = |pair: &[Trial]| pair[0].step != pair[1].step || pair[0].value == pair[1].value;
+    let succeeded = search.trials.iter().filter(|trial| trial.state() == TrialState::Succeeded);
+    let values: Vec<f64> = succeeded.filter_map(|trial| trial.value).collect();
+    // Trials that were stopped early count too, but only values of the same step are comparable.
+    let is_tied_or_incomparable =
+        |pair: &[Trial]| pair[0].step != pair[1].step || pair[0].value == pair[1].value;
     if values.len() >= SUSPICIOUS_TIES
-        && values.iter().all(|it| *it == values[0])
-        && search.trials.windows(2).all(agree)
+        && values.iter().all(|value| *value == values[0])
+        && search.trials.windows(2).all(is_tied_or_incomparable)
     {
         warnings.push(format!(
             "all trials have the same {metric}; check that the program reads YARD_PARAM_<NAME>, \

@@ -1,9 +1,12 @@
-//! Services and their instances.
+//! Services, such as `yard provider`, and their instances, as rows and text.
 
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text;
 use yard_proto::v1;
+
+/// The index of the `STATE` column in [`listing`].
+const STATE_COLUMN: usize = 2;
 
 /// The table of `yard service ls`.
 pub fn listing(services: &[v1::Service], now_wall_ms: u64) -> Listing {
@@ -33,7 +36,8 @@ pub fn unknown_machines(service: &v1::Service) -> Option<String> {
     })
 }
 
-/// A login token of a service. Without the token, it was written to a file.
+/// The result of creating a service's login token. `token` is `None` if the token was written to a
+/// file instead of being printed.
 pub fn token(service: &str, token: Option<&str>, expires_wall_ms: u64, server: &str) -> Item {
     let value = to_value(json::ServiceToken {
         service: service.into(),
@@ -47,9 +51,9 @@ pub fn token(service: &str, token: Option<&str>, expires_wall_ms: u64, server: &
 
 fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
     let (state, tone) = state(service);
-    let since = match service.changed_wall_ms {
+    let time_in_state = match service.changed_wall_ms {
         0 => String::new(),
-        changed => text::duration(now_wall_ms.saturating_sub(changed)),
+        changed_wall_ms => text::duration(now_wall_ms.saturating_sub(changed_wall_ms)),
     };
     let active = service.active.clone().unwrap_or_default();
     let value = to_value(json::Service::from(service));
@@ -57,7 +61,7 @@ fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
         service.name.clone(),
         kind_name(service),
         state.into(),
-        since,
+        time_in_state,
         active.host,
         active.driver,
         service.standby.len().to_string(),
@@ -66,12 +70,12 @@ fn row(service: &v1::Service, now_wall_ms: u64) -> Row {
         active.version,
         active.account,
     ];
-    Row { cells, value, name: service.name.clone(), tones: vec![(2, tone)] }
+    Row { cells, value, name: service.name.clone(), tones: vec![(STATE_COLUMN, tone)] }
 }
 
 pub(crate) fn kind_name(service: &v1::Service) -> String {
-    let known = v1::ServiceKind::try_from(service.kind).ok();
-    let name = known.as_ref().map(v1::ServiceKind::as_str_name);
+    let kind = v1::ServiceKind::try_from(service.kind).ok();
+    let name = kind.as_ref().map(v1::ServiceKind::as_str_name);
     text::word(name, service.kind, "SERVICE_KIND_").to_lowercase()
 }
 
@@ -86,24 +90,25 @@ mod tests {
 
     #[test]
     fn a_service_is_listed_with_its_instances_and_unknown_vms() {
-        let on = |host: &str| v1::ServiceInstance { host: host.into(), ..Default::default() };
-        let down = v1::Service {
+        let instance_on =
+            |host: &str| v1::ServiceInstance { host: host.into(), ..Default::default() };
+        let down_service = v1::Service {
             name: "cloud".into(),
             kind: v1::ServiceKind::Provider.into(),
             ..Default::default()
         };
-        let up = v1::Service {
-            active: Some(on("a")),
-            standby: vec![on("b")],
+        let active_service = v1::Service {
+            active: Some(instance_on("a")),
+            standby: vec![instance_on("b")],
             changed_wall_ms: 1_000,
             pools: vec!["gpu".into()],
             machines: 2,
             unknown_machines: vec!["gpu-1".into()],
-            ..down.clone()
+            ..down_service.clone()
         };
-        assert_eq!(unknown_machines(&down), None);
-        assert!(unknown_machines(&up).unwrap().contains("unknown VMs: gpu-1;"));
-        let csv = listing(&[down, up], 61_000).render(Format::Csv);
+        assert_eq!(unknown_machines(&down_service), None);
+        assert!(unknown_machines(&active_service).unwrap().contains("unknown VMs: gpu-1;"));
+        let csv = listing(&[down_service, active_service], 61_000).render(Format::Csv);
         let rows: Vec<_> = csv.lines().skip(1).collect();
         assert_eq!(
             rows,

@@ -1,4 +1,4 @@
-//! The setup of a pool's machines, and how far they are.
+//! A pool's setup script, and the progress of its nodes in running it.
 
 use super::facts;
 use crate::json::{self, to_value};
@@ -6,7 +6,7 @@ use crate::text::{self, NONE, harmless};
 use serde_json::Value;
 use yard_proto::v1;
 
-/// How far the machines of a pool are, in a list.
+/// The table cell that counts a pool's nodes that have finished the setup, such as `2/4, 1 failed`.
 pub fn cell(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return NONE.into() };
     let failed = match setup.nodes_failed {
@@ -21,24 +21,25 @@ pub fn value(pool: &v1::Pool) -> Value {
     to_value(pool.setup.as_ref().map(json::PoolSetup::from))
 }
 
-/// The setup of a pool for people, below the rest; nothing if it has none.
+/// The setup section of `yard pool show`; empty if the pool has no setup.
 pub fn describe(pool: &v1::Pool) -> String {
     let Some(setup) = &pool.setup else { return String::new() };
     let done = setup.nodes_done;
     let failed = setup.nodes_failed;
-    let due = setup.nodes_due;
-    let mut lines = vec![
+    let pending = setup.nodes_due;
+    let mut fields = vec![
         ("setup", format!("revision {}", setup.revision)),
-        ("nodes", format!("{done} done, {failed} failed, {due} pending")),
+        ("nodes", format!("{done} done, {failed} failed, {pending} pending")),
     ];
-    if let Some(text) = &setup.setup {
-        lines.push(("time", format!("at most {}", text::duration(text.timeout_ms))));
-        let variables = text.variables.iter().map(|one| format!("{}={}", one.name, one.value));
-        lines.push(("env", harmless(&variables.collect::<Vec<_>>().join(" "))));
+    if let Some(script) = &setup.setup {
+        fields.push(("time", format!("at most {}", text::duration(script.timeout_ms))));
+        let variables =
+            script.variables.iter().map(|variable| format!("{}={}", variable.name, variable.value));
+        fields.push(("env", harmless(&variables.collect::<Vec<_>>().join(" "))));
     }
-    let mut out = format!("\n{}", facts(&lines));
-    if let Some(text) = &setup.setup {
-        for line in text.command.lines() {
+    let mut out = format!("\n{}", facts(&fields));
+    if let Some(script) = &setup.setup {
+        for line in script.command.lines() {
             out.push_str(&format!("    {}\n", harmless(line)));
         }
     }
@@ -50,21 +51,21 @@ pub fn node_value(node: &v1::Node) -> Value {
     to_value(node.setup.as_ref().map(json::NodeSetup::from))
 }
 
-/// How far a machine is with it, for people; empty if there is none.
+/// The progress of a node's setup, for `yard node show`; empty if its pool has no setup.
 pub fn node_line(node: &v1::Node) -> String {
     let Some(setup) = &node.setup else { return String::new() };
     let since = text::moment(setup.since_wall_ms);
     if setup.told_revision != setup.revision {
         return format!("revision {} pending", setup.revision);
     }
-    let how = match setup.stage() {
+    let stage = match setup.stage() {
         v1::SetupStage::Done => "done",
         v1::SetupStage::Running => "running",
         v1::SetupStage::Failed => "failed; see `yard node logs`",
         v1::SetupStage::Refused => "not allowed on this node",
         v1::SetupStage::Unspecified => "in a state unknown to this version",
     };
-    format!("revision {} {how}, since {since}", setup.revision)
+    format!("revision {} {stage}, since {since}", setup.revision)
 }
 
 #[cfg(test)]
@@ -73,14 +74,14 @@ mod tests {
 
     fn pool() -> v1::Pool {
         let variable = v1::SetupVariable { name: "A".into(), value: "1".into() };
-        let text = v1::Setup {
+        let script = v1::Setup {
             command: "set -e\napt-get install -y x".into(),
             variables: vec![variable],
             timeout_ms: 900_000,
         };
         let setup = v1::PoolSetup {
             revision: 3,
-            setup: Some(text),
+            setup: Some(script),
             nodes_done: 2,
             nodes_failed: 1,
             nodes_due: 1,
@@ -90,10 +91,8 @@ mod tests {
 
     #[test]
     fn a_pool_shows_what_its_machines_do_and_how_far_they_are() {
-        assert_eq!(
-            (cell(&pool()).as_str(), cell(&v1::Pool::default()).as_str()),
-            ("2/4, 1 failed", "-")
-        );
+        assert_eq!(cell(&pool()), "2/4, 1 failed");
+        assert_eq!(cell(&v1::Pool::default()), "-");
         assert_eq!(
             describe(&pool()),
             "\nsetup  revision 3\nnodes  2 done, 1 failed, 1 pending\n\
@@ -110,7 +109,8 @@ mod tests {
             node_line(&v1::Node { setup: Some(*setup), ..v1::Node::default() })
         };
         assert_eq!(line(&setup), "revision 3 pending");
-        (setup.told_revision, setup.stage) = (3, v1::SetupStage::Failed.into());
+        setup.told_revision = 3;
+        setup.stage = v1::SetupStage::Failed.into();
         assert!(line(&setup).starts_with("revision 3 failed; see `yard node logs`, since "));
         assert_eq!(node_line(&v1::Node::default()), "");
     }

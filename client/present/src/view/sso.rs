@@ -1,4 +1,5 @@
-//! Single sign-on: linked accounts, single-use links, and users who need one.
+//! Single sign-on: linked accounts, the single-use URLs that link an account to a user, and the
+//! users who need such a URL.
 
 use super::access::listed;
 use super::doctor::{Finding, finding};
@@ -7,7 +8,7 @@ use crate::output::Item;
 use crate::text::harmless;
 use yard_proto::v1::{LinkSsoResponse, Sso, User};
 
-/// Describes a user's `sso_subject`.
+/// Describes a user's `sso_subject`, which has the form `ISSUER SUBJECT`.
 pub fn account(sso_subject: &str) -> String {
     let (issuer, subject) = sso_subject.split_once(' ').unwrap_or(("", sso_subject));
     format!("subject {} of {}", harmless(subject), harmless(issuer))
@@ -25,37 +26,42 @@ pub fn details(user: &User) -> String {
     text
 }
 
-/// A single-use link. Without a portal, only its token is known.
-pub fn link(answer: &LinkSsoResponse) -> Item {
-    let token = answer.token.as_ref().map_or("", |token| &token.text);
+/// The single-use URL that links an account. If no portal is connected, only its token is shown.
+pub fn link(response: &LinkSsoResponse) -> Item {
+    let token = response.token.as_ref().map_or("", |token| &token.text);
     let url =
-        (!answer.portal_url.is_empty()).then(|| format!("{}login#{token}", answer.portal_url));
+        (!response.portal_url.is_empty()).then(|| format!("{}login#{token}", response.portal_url));
     let value = to_value(json::SsoLink {
         url: url.clone(),
         token: token.into(),
-        expires_wall_ms: answer.expires_wall_ms,
+        expires_wall_ms: response.expires_wall_ms,
     });
-    let shown = url.unwrap_or_else(|| token.into());
-    Item::new("SsoLink", shown.clone(), value, shown + "\n")
+    let url_or_token = url.unwrap_or_else(|| token.into());
+    Item::new("SsoLink", url_or_token.clone(), value, url_or_token + "\n")
 }
 
-/// Why a link or a linked account cannot be used at present.
-pub fn portal_warning(answer: &LinkSsoResponse) -> Option<String> {
-    if answer.portal_issuer.is_empty() {
+/// Why the single-use URL or the linked account cannot be used at present; `None` if it can.
+pub fn portal_warning(response: &LinkSsoResponse) -> Option<String> {
+    if response.portal_issuer.is_empty() {
         let text = "no portal of version 0.11.0 or later with single sign-on is connected; start \
                     one, and open the link or paste its token on the sign-in page";
-        return answer.token.as_ref().map(|_| text.into());
+        return response.token.as_ref().map(|_| text.into());
     }
-    let (issuer, _) = answer.sso_subject.split_once(' ')?;
-    (issuer.trim_end_matches('/') != answer.portal_issuer).then(|| {
-        format!("this account cannot sign in while the portal's issuer is {}", answer.portal_issuer)
+    let (issuer, _) = response.sso_subject.split_once(' ')?;
+    (issuer.trim_end_matches('/') != response.portal_issuer).then(|| {
+        format!(
+            "this account cannot sign in while the portal's issuer is {}",
+            response.portal_issuer
+        )
     })
 }
 
-/// The users who cannot use single sign-on until an admin links them again.
+/// Findings about users who cannot use single sign-on until an admin links their accounts again.
+/// There is one for each source of roles, since their fixes differ.
 pub fn findings(users: &[User]) -> Vec<Finding> {
-    let with_roles = |sso: Sso| {
-        let is_affected = |user: &&User| user.sso_needs_link && !user.disabled && user.sso() == sso;
+    let finding_for = |role_source: Sso| {
+        let is_affected =
+            |user: &&User| user.sso_needs_link && !user.disabled && user.sso() == role_source;
         let names = listed(users.iter().filter(is_affected).map(|user| &user.name));
         (!names.is_empty()).then(|| {
             let problem = format!(
@@ -64,15 +70,18 @@ pub fn findings(users: &[User]) -> Vec<Finding> {
             );
             let fix = format!(
                 "send each user the link from `{}`, or run `yard user sso NAME --off`",
-                command("NAME", sso)
+                command("NAME", role_source)
             );
             finding(problem, fix)
         })
     };
-    [Sso::Local, Sso::Groups].into_iter().filter_map(with_roles).collect()
+    [Sso::Local, Sso::Groups].into_iter().filter_map(finding_for).collect()
 }
 
-/// The command that links a user again, and keeps the source of their roles.
-fn command(name: &str, sso: Sso) -> String {
-    format!("yard user sso {name}{}", if sso == Sso::Groups { " --groups" } else { "" })
+/// The command that links a user's account again, without changing the source of their roles.
+fn command(user_name: &str, role_source: Sso) -> String {
+    format!(
+        "yard user sso {user_name}{}",
+        if role_source == Sso::Groups { " --groups" } else { "" }
+    )
 }

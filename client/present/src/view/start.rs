@@ -6,10 +6,10 @@ use crate::output::Item;
 use crate::text;
 use yard_proto::v1::{self, StartBasis};
 
-/// Nodes or victims that are named; the JSON has all.
+/// The most items, such as nodes or preempted jobs, that a text lists. The JSON has all of them.
 const NAMED_MAX: usize = 8;
 
-/// The change that lets a job be backfilled.
+/// The advice to lower a job's time limit to `limit_ms`, so that the job can be backfilled.
 #[must_use]
 pub fn shorter_limit(limit_ms: u64) -> String {
     format!("set a time limit of {} or less, so that it is backfilled", text::span(limit_ms))
@@ -18,29 +18,29 @@ pub fn shorter_limit(limit_ms: u64) -> String {
 /// The first few items, and how many more there are.
 pub(super) fn some_of(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items = items.into_iter().map(|item| item.to_string());
-    let named = items.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    let listed = items.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
     match items.count() {
-        0 => named,
-        more => format!("{named} and {more} more"),
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }
 
-/// An estimate for people.
+/// Describes a start estimate: its time, its nodes, and the jobs that it would preempt.
 pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
-    let time = start.in_ms.map(text::duration);
-    let when = match (start.basis(), time) {
+    let wait = start.in_ms.map(text::duration);
+    let when = match (start.basis(), wait) {
         (StartBasis::Free, _) => "now".into(),
-        (StartBasis::TimeLimits, Some(time)) => {
-            format!("within {time}, by the time limits of the jobs ahead")
+        (StartBasis::TimeLimits, Some(wait)) => {
+            format!("within {wait}, by the time limits of the jobs ahead")
         }
         (StartBasis::Preemption, _) if start.victims.is_empty() && start.hidden_victims == 0 => {
             "once the jobs that are stopping have exited".into()
         }
-        (StartBasis::Preemption, Some(time)) => {
-            format!("within {time}, by preemption, including minimum run time and grace period")
+        (StartBasis::Preemption, Some(wait)) => {
+            format!("within {wait}, by preemption, including minimum run time and grace period")
         }
-        (StartBasis::Behind, Some(time)) => {
-            format!("in {time} or later, by time limits and reservations")
+        (StartBasis::Behind, Some(wait)) => {
+            format!("in {wait} or later, by time limits and reservations")
         }
         (StartBasis::NoTimeLimit, _) if !start.unlimited_job_ids.is_empty() => {
             let jobs = some_of(start.unlimited_job_ids.iter().map(|id| format!("job {id}")));
@@ -62,21 +62,27 @@ pub(super) fn lines(start: &v1::StartEstimate) -> Vec<Block> {
         let task = victim.task_index.map(|index| format!("[{index}]")).unwrap_or_default();
         format!("job {}{task} ({} unsaved)", victim.job_id, text::duration(victim.unsaved_ms))
     });
-    let hidden =
+    let hidden_victims =
         format!("{} of other workspaces", text::count(start.hidden_victims.into(), "task"));
-    let victims = some_of(victims.chain((start.hidden_victims > 0).then_some(hidden)));
+    let victims = some_of(victims.chain((start.hidden_victims > 0).then_some(hidden_victims)));
     if !victims.is_empty() {
         out.push(Block::Detail(format!("preempts: {victims}")));
     }
     out
 }
 
-/// What would happen to the first task of a job that is submitted now.
+/// The result of `yard plan`: what would happen to the first task of a job that is submitted now.
 #[must_use]
 pub fn plan(name: &str, explanation: v1::Explanation) -> Item {
-    let start = explanation.start.as_ref().filter(|start| start.basis() == StartBasis::Free);
-    let text = start.map(|start| report::render(&lines(start)));
-    let answer = v1::ExplainResponse { explanation: Some(explanation), ..Default::default() };
-    let value = to_value(json::Plan::from(json::Explanation::from(&answer)));
-    Item::new("Plan", name.into(), value, text.unwrap_or_else(|| super::explain::details(&answer)))
+    let immediate_start =
+        explanation.start.as_ref().filter(|start| start.basis() == StartBasis::Free);
+    let text = immediate_start.map(|start| report::render(&lines(start)));
+    let response = v1::ExplainResponse { explanation: Some(explanation), ..Default::default() };
+    let value = to_value(json::Plan::from(json::Explanation::from(&response)));
+    Item::new(
+        "Plan",
+        name.into(),
+        value,
+        text.unwrap_or_else(|| super::explain::details(&response)),
+    )
 }

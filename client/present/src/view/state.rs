@@ -2,7 +2,7 @@
 
 use yard_proto::v1;
 
-/// Whether a job has ended.
+/// Whether a job is in a terminal state. A state that this version does not know is not terminal.
 pub fn has_ended(job: &v1::Job) -> bool {
     matches!(
         v1::JobState::try_from(job.state),
@@ -19,6 +19,7 @@ mod tests {
         let job = |state: i32| v1::Job { state, ..v1::Job::default() };
         assert!(!has_ended(&job(v1::JobState::Stopping.into())));
         assert!(has_ended(&job(v1::JobState::Cancelled.into())));
-        assert!(!has_ended(&job(99)));
+        let unknown_state = 99;
+        assert!(!has_ended(&job(unknown_state)));
     }
 }

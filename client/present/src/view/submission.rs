@@ -1,4 +1,4 @@
-//! Results of submissions.
+//! The results of job submissions, as text and JSON.
 
 use crate::json::{self, to_value};
 use crate::output::Item;
@@ -6,21 +6,22 @@ use serde_json::Value;
 use yard_common::spec::JobSpec;
 use yard_proto::v1;
 
-/// A job that was submitted.
-pub fn submitted(answer: &v1::SubmitResponse) -> Item {
-    let id = answer.job_id;
-    let value = to_value(json::Submitted::from(answer));
+/// The result of submitting a job: its id.
+pub fn submitted(response: &v1::SubmitResponse) -> Item {
+    let id = response.job_id;
+    let value = to_value(json::Submitted::from(response));
     Item::new("Submitted", id.to_string(), value, format!("{id}\n"))
 }
 
-/// A job that repeats the job `retry_of`.
-pub fn retried(answer: &v1::SubmitResponse, retry_of: u64) -> Item {
-    let id = answer.job_id;
-    let value = to_value(json::Resubmitted { id, applied_index: answer.applied_index, retry_of });
+/// The result of submitting the job `retry_of` again: the new job's id.
+pub fn retried(response: &v1::SubmitResponse, retry_of: u64) -> Item {
+    let id = response.job_id;
+    let value = to_value(json::Resubmitted { id, applied_index: response.applied_index, retry_of });
     Item::new("Submitted", id.to_string(), value, format!("{id}\n"))
 }
 
-/// A job that was only checked. `code` describes its upload, if it has one.
+/// The result of a dry run, which validates a job without submitting it. `code` is the JSON listing
+/// of the job's code bundle, if it has one, and `text` is the human-readable form.
 pub fn dry_run(spec: &JobSpec, code: Option<Value>, text: String) -> Item {
     let fields: Value = serde_json::from_str(&spec.to_json()).unwrap_or_default();
     Item::new("JobSpec", spec.name().into(), to_value(json::DryRun { spec: fields, code }), text)

@@ -13,46 +13,49 @@ use yard_proto::v1::{self, MachineState};
 pub struct PreviousSize {
     /// The name of the pool.
     pub pool: String,
-    /// Its minimum.
+    /// The pool's minimum number of machines.
     pub min: u32,
-    /// Its maximum.
+    /// The pool's maximum number of machines.
     pub max: u32,
 }
 
 impl PreviousSize {
-    /// The command that restores this size; none if the pool was already stopped.
+    /// The command that restores this size; `None` if the pool was already stopped.
     pub fn undo(&self) -> Option<String> {
         let PreviousSize { pool, min, max } = self;
         (*max > 0).then(|| format!("yard pool set {pool} --min {min} --max {max}"))
     }
 }
 
-/// Whether waiting can change an obstacle. The later ones deserve a longer wait.
+/// Whether waiting can resolve an obstacle to a teardown. The variants are ordered from the least
+/// to the most likely to be resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {
     /// An operator has to act.
     Blocked,
     /// An operator has to act, unless the cause is brief, such as the election of a leader.
     Doubtful,
-    /// The cluster is working on it.
+    /// The cluster is resolving the obstacle automatically.
     InProgress,
 }
 
-/// A VM that exists, or may exist.
+/// A VM that still exists, or may exist, during a teardown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Remaining {
     name: String,
-    /// Empty: not known.
+    /// Empty if the pool is not known.
     pool: String,
     provider: String,
-    /// A released JSON value: `Running`, `Kept`, `Draining`, `Deleting` or `Unknown`.
+    /// One of `Running`, `Kept`, `Draining`, `Deleting` and `Unknown`. These appear in the stable
+    /// JSON, and must not change.
     status: &'static str,
     price_micros: Option<u64>,
     outlook: Outlook,
+    /// Why the VM still exists, and the fix.
     why: Finding,
 }
 
-/// Everything that keeps a teardown from being complete.
+/// The obstacles to a complete teardown: remaining VMs, and reasons why there may be more.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
     vms: Vec<Remaining>,
@@ -61,7 +64,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// What the cluster's own records show about these pools and their machines.
+    /// The obstacles that the cluster's own records show for these pools and their machines.
     pub fn of_pools(pools: &[v1::Pool], machines: &[v1::Machine]) -> Survey {
         let mut survey = Survey::default();
         for v1::Pool { name, managed, .. } in pools {
@@ -73,18 +76,22 @@ impl Survey {
                 let fix = format!("yard pool stop {name}");
                 survey.problems.push((Outlook::Blocked, finding(problem, fix)));
             }
-            let own = machines.iter().filter(|machine| machine.pool == *name);
-            survey.vms.extend(own.map(|machine| of_machine(machine, managed.instance.is_some())));
+            let pool_machines = machines.iter().filter(|machine| machine.pool == *name);
+            survey.vms.extend(
+                pool_machines.map(|machine| of_machine(machine, managed.instance.is_some())),
+            );
         }
         survey
     }
 
-    /// Adds the VMs that `is_wanted` selects from the providers' lists, and the lists that failed.
+    /// Adds the VMs that `is_wanted` selects from the providers' lists, unless they are already
+    /// included. Also adds an obstacle for each provider that could not list its VMs.
     pub fn add_listed(&mut self, lists: &[v1::ProviderVms], is_wanted: impl Fn(&v1::Vm) -> bool) {
-        let mut seen: BTreeSet<String> = self.vms.iter().map(|vm| vm.name.clone()).collect();
+        let mut seen_names: BTreeSet<String> = self.vms.iter().map(|vm| vm.name.clone()).collect();
         for list in lists {
-            let new = list.vms.iter().filter(|vm| is_wanted(vm) && seen.insert(vm.name.clone()));
-            self.vms.extend(new.map(|vm| of_listed(vm, list)));
+            let new_vms =
+                list.vms.iter().filter(|vm| is_wanted(vm) && seen_names.insert(vm.name.clone()));
+            self.vms.extend(new_vms.map(|vm| of_listed(vm, list)));
             if !list.error.is_empty() {
                 let problem = format!(
                     "cannot check which VMs provider {} has: {}",
@@ -97,16 +104,16 @@ impl Survey {
         }
     }
 
-    /// The best outlook of any obstacle; none if there is no obstacle.
+    /// The most hopeful outlook of any obstacle; `None` if there is no obstacle.
     pub fn outlook(&self) -> Option<Outlook> {
-        let of_problems = self.problems.iter().map(|(outlook, _)| *outlook);
-        self.vms.iter().map(|vm| vm.outlook).chain(of_problems).max()
+        let problem_outlooks = self.problems.iter().map(|(outlook, _)| *outlook);
+        self.vms.iter().map(|vm| vm.outlook).chain(problem_outlooks).max()
     }
 
     /// Each obstacle with its fix.
     pub fn findings(&self) -> Vec<Finding> {
-        let of_problems = self.problems.iter().map(|(_, problem)| problem);
-        self.vms.iter().map(|vm| &vm.why).chain(of_problems).cloned().collect()
+        let problem_findings = self.problems.iter().map(|(_, problem)| problem);
+        self.vms.iter().map(|vm| &vm.why).chain(problem_findings).cloned().collect()
     }
 
     /// The number of VMs by status, and whether there may be more.
@@ -118,21 +125,21 @@ impl Survey {
         let counts =
             counts.iter().map(|(status, count)| format!("{count} {}", status.to_lowercase()));
         let counts = counts.collect::<Vec<_>>().join(", ");
-        let left = format!("{} left ({counts})", text::count(self.vms.len() as u64, "VM"));
+        let remaining = format!("{} left ({counts})", text::count(self.vms.len() as u64, "VM"));
         match (self.vms.is_empty(), self.problems.is_empty()) {
             (true, true) => "no VM is left".into(),
             (true, false) => "cannot confirm that no VM is left".into(),
-            (false, true) => left,
-            (false, false) => format!("{left}, and there may be more"),
+            (false, true) => remaining,
+            (false, false) => format!("{remaining}, and there may be more"),
         }
     }
 
     /// The summary, with the obstacle that most needs attention.
     pub fn progress(&self) -> String {
-        let of_problems = self.problems.iter().map(|(outlook, problem)| (*outlook, problem));
-        let all = self.vms.iter().map(|vm| (vm.outlook, &vm.why)).chain(of_problems);
-        match all.min_by_key(|(outlook, _)| *outlook) {
-            Some((_, why)) => format!("{}; {}", self.summary(), why.problem),
+        let problems = self.problems.iter().map(|(outlook, problem)| (*outlook, problem));
+        let obstacles = self.vms.iter().map(|vm| (vm.outlook, &vm.why)).chain(problems);
+        match obstacles.min_by_key(|(outlook, _)| *outlook) {
+            Some((_, most_urgent)) => format!("{}; {}", self.summary(), most_urgent.problem),
             None => self.summary(),
         }
     }
@@ -168,24 +175,25 @@ impl Survey {
     }
 }
 
-fn of_machine(machine: &v1::Machine, has_provider: bool) -> Remaining {
+/// Classifies a machine that the cluster has a record of.
+fn of_machine(machine: &v1::Machine, is_provider_connected: bool) -> Remaining {
     let v1::Machine { name, provider, .. } = machine;
     let state = machine.state();
-    let (status, outlook, why) = if let Some((problem, fix)) = vm::kept(machine) {
+    let (status, outlook, reason) = if let Some((problem, fix)) = vm::kept(machine) {
         ("Kept", Outlook::Blocked, finding(problem, fix))
     } else if state == MachineState::Draining {
-        let doing = match machine.job_ids.as_slice() {
+        let activity = match machine.job_ids.as_slice() {
             [] => "is saving its outputs and logs".into(),
             jobs => format!("is waiting for {}", vm::jobs(jobs)),
         };
         let fix = "wait, or add --force to delete it with its jobs and data";
-        ("Draining", Outlook::InProgress, finding(format!("machine {name} {doing}"), fix))
+        ("Draining", Outlook::InProgress, finding(format!("machine {name} {activity}"), fix))
     } else if !vm::is_leaving(state) {
         let problem = format!("machine {name} has not started to drain");
         let fix = "a file server's node never does: see `yard fileserver ls`, copy its data, and \
                    add --force";
         ("Running", Outlook::Doubtful, finding(problem, fix))
-    } else if has_provider {
+    } else if is_provider_connected {
         let error = machine.retrying.as_ref().map(vm::provider_error).unwrap_or_default();
         let is_refused = machine.retrying.as_ref().map(v1::ProviderError::kind)
             == Some(v1::ProviderErrorKind::Invalid);
@@ -206,22 +214,23 @@ fn of_machine(machine: &v1::Machine, has_provider: bool) -> Remaining {
         status,
         price_micros: machine.price_micros,
         outlook,
-        why,
+        why: reason,
     }
 }
 
-fn of_listed(listed: &v1::Vm, list: &v1::ProviderVms) -> Remaining {
-    let name = one_line(&listed.name);
+/// Classifies a VM from a provider's list.
+fn of_listed(listed_vm: &v1::Vm, list: &v1::ProviderVms) -> Remaining {
+    let name = one_line(&listed_vm.name);
     let provider = &list.provider;
-    let (status, outlook, why) = if listed.deleting {
+    let (status, outlook, reason) = if listed_vm.deleting {
         let outlook = if list.error.is_empty() { Outlook::InProgress } else { Outlook::Doubtful };
-        ("Deleting", outlook, deletion(&name, &one_line(&listed.delete_error)))
-    } else if listed.unknown {
-        let zone = one_line(&listed.zone);
+        ("Deleting", outlook, deletion(&name, &one_line(&listed_vm.delete_error)))
+    } else if listed_vm.unknown {
+        let zone = one_line(&listed_vm.zone);
         let zone = if zone.is_empty() { zone } else { format!(" in zone {zone}") };
         let problem =
             format!("provider {provider} has the unknown VM {name}{zone}, with this cluster's tag");
-        let fix = if listed.foreign {
+        let fix = if listed_vm.foreign {
             "the cluster did not create it; delete it, or remove its tag, with the cloud's tools"
                 .into()
         } else {
@@ -229,21 +238,26 @@ fn of_listed(listed: &v1::Vm, list: &v1::ProviderVms) -> Remaining {
         };
         ("Unknown", Outlook::Blocked, finding(problem, fix))
     } else {
-        let problem = format!("provider {provider} has the VM {name} of pool {}", listed.pool);
-        ("Running", Outlook::Doubtful, finding(problem, format!("yard pool stop {}", listed.pool)))
+        let problem = format!("provider {provider} has the VM {name} of pool {}", listed_vm.pool);
+        (
+            "Running",
+            Outlook::Doubtful,
+            finding(problem, format!("yard pool stop {}", listed_vm.pool)),
+        )
     };
     Remaining {
-        name: listed.name.clone(),
-        pool: listed.pool.clone(),
+        name: listed_vm.name.clone(),
+        pool: listed_vm.pool.clone(),
         provider: provider.clone(),
         status,
         price_micros: None,
         outlook,
-        why,
+        why: reason,
     }
 }
 
-/// A deletion that the provider has not confirmed. `error` is that of its last call, or empty.
+/// The finding for a deletion that the provider has not confirmed. `error` is the error of the last
+/// call to delete the VM, or empty.
 fn deletion(name: &str, error: &str) -> Finding {
     if error.is_empty() {
         let problem = format!("the deletion of VM {name} is not confirmed yet");

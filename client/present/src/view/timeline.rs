@@ -1,4 +1,4 @@
-//! What became of a job, in order: when it was submitted, where its attempts ran, and how it ended.
+//! A job's timeline: when it was submitted, where and when its attempts ran, and how it ended.
 
 use crate::json::{self, to_value};
 use crate::text;
@@ -6,75 +6,77 @@ use serde_json::Value;
 use yard_common::id::TaskRange;
 use yard_proto::v1;
 
-/// Attempts of a timeline: the latest.
+/// The number of most recent attempts that a timeline shows.
 pub const ATTEMPTS_SHOWN: usize = 5;
-/// Machines that one line names.
+/// The most nodes that one line names.
 const NODES_SHOWN: usize = 8;
 
-/// Something that happened.
+/// One event of a timeline.
 struct Moment {
     at: v1::Stamp,
+    /// The event's name in the JSON.
     event: &'static str,
     text: String,
     attempt: Option<u32>,
-    /// Its first task. What happened at one moment is told in their order.
+    /// The first task of the event's attempt, which orders simultaneous events.
     task: u32,
 }
 
-/// The attempts that are shown, the oldest first. They come newest first.
+/// The attempts that a timeline shows, oldest first. `attempts` is ordered newest first.
 pub(crate) fn latest(attempts: &[v1::Attempt]) -> impl Iterator<Item = &v1::Attempt> {
     attempts[..attempts.len().min(ATTEMPTS_SHOWN)].iter().rev()
 }
 
 fn moments(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<Moment> {
     let submitted = job.submitted.unwrap_or_default();
-    let mut found = Vec::new();
-    let mut add = |at: v1::Stamp, event, text: String, of: Option<&v1::Attempt>| {
-        let attempt = of.map(|attempt| attempt.attempt);
-        let task = of.and_then(|attempt| attempt.tasks).map_or(0, |tasks| tasks.first);
-        found.push(Moment { at, event, text, attempt, task });
+    let mut events = Vec::new();
+    let mut add = |at: v1::Stamp, event, text: String, attempt: Option<&v1::Attempt>| {
+        let task = attempt.and_then(|attempt| attempt.tasks).map_or(0, |tasks| tasks.first);
+        let attempt = attempt.map(|attempt| attempt.attempt);
+        events.push(Moment { at, event, text, attempt, task });
     };
     add(submitted, "submitted", "submitted".into(), None);
     for attempt in latest(attempts) {
-        let name = name(job, attempt);
-        let of = Some(attempt);
+        let label = name(job, attempt);
         if let Some(cluster_ms) = attempt.granted_cluster_ms {
-            // Coordinators of before tell only the cluster's time of it.
-            let since_ms = cluster_ms.saturating_sub(submitted.cluster_ms);
-            let wall_ms = submitted.wall_ms.saturating_add(since_ms);
+            // Older coordinators report only the cluster time of the grant, so its wall time is
+            // estimated from that of the submission.
+            let since_submit_ms = cluster_ms.saturating_sub(submitted.cluster_ms);
+            let wall_ms = submitted.wall_ms.saturating_add(since_submit_ms);
             let at = attempt.granted.unwrap_or(v1::Stamp { cluster_ms, wall_ms });
-            add(at, "placed", format!("{name} placed on {}", placed(attempt)), of);
+            add(at, "placed", format!("{label} placed on {}", placed(attempt)), Some(attempt));
         }
         if let Some(at) = attempt.started {
-            add(at, "running", format!("{name} running"), of);
+            add(at, "running", format!("{label} running"), Some(attempt));
         }
         if let Some(at) = attempt.ended {
             let cause = attempt.cause.as_ref().map_or(String::new(), text::cause);
-            add(at, "attempt_ended", format!("{name} ended: {cause}"), of);
+            add(at, "attempt_ended", format!("{label} ended: {cause}"), Some(attempt));
         }
     }
-    found.sort_by_key(|moment| (moment.at.cluster_ms, moment.task));
-    // Nothing comes after the end.
+    events.sort_by_key(|event| (event.at.cluster_ms, event.task));
+    // The job's end is added after sorting, so that it is always the last event.
     if let Some(at) = job.ended {
         let text = format!("job ended: {}", text::job_state(job.state));
-        found.push(Moment { at, event: "ended", text, attempt: None, task: 0 });
+        events.push(Moment { at, event: "ended", text, attempt: None, task: 0 });
     }
-    // Clocks of two leaders may differ by a little; what came later is not shown as earlier.
-    let mut latest_ms = 0;
-    for moment in &mut found {
-        latest_ms = moment.at.wall_ms.max(latest_ms);
-        moment.at.wall_ms = latest_ms;
+    // The clocks of two leaders may differ slightly, so keep the wall times from going backward.
+    let mut latest_wall_ms = 0;
+    for event in &mut events {
+        latest_wall_ms = event.at.wall_ms.max(latest_wall_ms);
+        event.at.wall_ms = latest_wall_ms;
     }
-    found
+    events
 }
 
-/// Time from the submission on. It goes by the calendar, as what is shown beside it: the cluster's
-/// time stands still while all of its coordinators are off.
-fn since_ms(job: &v1::Job, moment: &Moment) -> u64 {
-    moment.at.wall_ms.saturating_sub(job.submitted.unwrap_or_default().wall_ms)
+/// The time from the submission to an event. It is measured in wall time, like the date next to it,
+/// because the cluster time stands still while all coordinators are down.
+fn since_ms(job: &v1::Job, event: &Moment) -> u64 {
+    event.at.wall_ms.saturating_sub(job.submitted.unwrap_or_default().wall_ms)
 }
 
-/// What an attempt is called: of an array, with its tasks.
+/// An attempt's label, such as `attempt 2`. For an array job, the label includes the attempt's
+/// tasks.
 fn name(job: &v1::Job, attempt: &v1::Attempt) -> String {
     let tasks = attempt.tasks.unwrap_or_default();
     match (job.is_array, tasks.len) {
@@ -87,43 +89,46 @@ fn name(job: &v1::Job, attempt: &v1::Attempt) -> String {
     }
 }
 
-/// Where an attempt runs, with its ranks if there are several.
+/// The nodes of an attempt, each with its ranks if the attempt has several, and the attempt's
+/// network.
 fn placed(attempt: &v1::Attempt) -> String {
-    let ranks: u32 = attempt.shares.iter().map(|share| share.ranks).sum();
-    let one = |share: &v1::AttemptShare| match (ranks, share.ranks) {
-        (0 | 1, _) | (_, 0) => share.node.clone(),
-        (_, 1) => format!("{} (rank {})", share.node, share.first_rank),
+    let total_ranks: u32 = attempt.shares.iter().map(|assignment| assignment.ranks).sum();
+    let describe_assignment = |assignment: &v1::AttemptShare| match (total_ranks, assignment.ranks)
+    {
+        (0 | 1, _) | (_, 0) => assignment.node.clone(),
+        (_, 1) => format!("{} (rank {})", assignment.node, assignment.first_rank),
         (_, count) => {
-            let last = share.first_rank.saturating_add(count - 1);
-            format!("{} (ranks {}-{last})", share.node, share.first_rank)
+            let last_rank = assignment.first_rank.saturating_add(count - 1);
+            format!("{} (ranks {}-{last_rank})", assignment.node, assignment.first_rank)
         }
     };
-    let named: Vec<String> = attempt.shares.iter().take(NODES_SHOWN).map(one).collect();
-    let more = attempt.shares.len().saturating_sub(NODES_SHOWN);
+    let listed: Vec<String> =
+        attempt.shares.iter().take(NODES_SHOWN).map(describe_assignment).collect();
+    let omitted = attempt.shares.len().saturating_sub(NODES_SHOWN);
     let network = match attempt.network.as_str() {
         "" => String::new(),
         network => format!("; network {network}"),
     };
-    match more {
-        0 => named.join(", ") + &network,
-        more => format!("{} and {more} more{network}", named.join(", ")),
+    match omitted {
+        0 => listed.join(", ") + &network,
+        omitted => format!("{} and {omitted} more{network}", listed.join(", ")),
     }
 }
 
-/// The timeline for people; `more`: there are earlier attempts.
-pub fn render(job: &v1::Job, attempts: &[v1::Attempt], more: bool) -> String {
-    let moments = moments(job, attempts);
-    let since = |moment: &Moment| format!("+{}", text::span(since_ms(job, moment)));
-    let width = moments.iter().map(|moment| since(moment).len()).max().unwrap_or(0);
+/// The timeline as text. `has_earlier_attempts` means that `attempts` is not the complete list.
+pub fn render(job: &v1::Job, attempts: &[v1::Attempt], has_earlier_attempts: bool) -> String {
+    let events = moments(job, attempts);
+    let format_offset = |event: &Moment| format!("+{}", text::span(since_ms(job, event)));
+    let width = events.iter().map(|event| format_offset(event).len()).max().unwrap_or(0);
     let mut out = String::from("\ntimeline\n");
-    for moment in &moments {
-        let since = since(moment);
-        let at = text::moment(moment.at.wall_ms);
-        out.push_str(&format!("  {since:>width$}  {at}  {}\n", text::harmless(&moment.text)));
+    for event in &events {
+        let offset = format_offset(event);
+        let date = text::moment(event.at.wall_ms);
+        out.push_str(&format!("  {offset:>width$}  {date}  {}\n", text::harmless(&event.text)));
     }
     if attempts.is_empty() && job.attempt > 0 {
         out.push_str("  no attempt history: the coordinator was started after the attempts\n");
-    } else if more || attempts.len() > ATTEMPTS_SHOWN {
+    } else if has_earlier_attempts || attempts.len() > ATTEMPTS_SHOWN {
         out.push_str(&format!("  earlier attempts: yard show {} --attempts\n", job.id));
     }
     out
@@ -139,13 +144,14 @@ pub fn attempts(attempts: &[v1::Attempt]) -> Value {
     to_value(json::all::<_, json::Attempt>(latest(attempts)))
 }
 
+/// The timeline's events as JSON entries.
 pub(crate) fn entries(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<json::TimelineEntry> {
-    let entry = |moment: Moment| json::TimelineEntry {
-        event: moment.event,
-        attempt: moment.attempt,
-        at: (&moment.at).into(),
-        since_submit_ms: since_ms(job, &moment),
-        text: moment.text,
+    let entry = |event: Moment| json::TimelineEntry {
+        event: event.event,
+        attempt: event.attempt,
+        at: (&event.at).into(),
+        since_submit_ms: since_ms(job, &event),
+        text: event.text,
     };
     moments(job, attempts).into_iter().map(entry).collect()
 }
@@ -155,9 +161,12 @@ mod tests {
     use super::*;
     use crate::view::job::tests::sample;
 
-    fn attempt(number: u32, from_ms: u64) -> v1::Attempt {
-        let at = |ms: u64| v1::Stamp { cluster_ms: ms, wall_ms: 1_800_000_000_000 + ms };
-        let share = |node: &str, first_rank| v1::AttemptShare {
+    /// The `has_earlier_attempts` argument for a complete list of attempts.
+    const NO_EARLIER_ATTEMPTS: bool = false;
+
+    fn attempt(number: u32, granted_ms: u64) -> v1::Attempt {
+        let stamp = |ms: u64| v1::Stamp { cluster_ms: ms, wall_ms: 1_800_000_000_000 + ms };
+        let assignment = |node: &str, first_rank| v1::AttemptShare {
             node: node.into(),
             ranks: 2,
             first_rank,
@@ -171,10 +180,10 @@ mod tests {
                 number: 3,
                 ..v1::ExitCause::default()
             }),
-            granted_cluster_ms: Some(from_ms),
-            started: Some(at(from_ms + 250)),
-            ended: Some(at(from_ms + 70_000)),
-            shares: vec![share("n1", 0), share("n2", 2)],
+            granted_cluster_ms: Some(granted_ms),
+            started: Some(stamp(granted_ms + 250)),
+            ended: Some(stamp(granted_ms + 70_000)),
+            shares: vec![assignment("n1", 0), assignment("n2", 2)],
             ..v1::Attempt::default()
         }
     }
@@ -182,8 +191,8 @@ mod tests {
     #[test]
     fn a_timeline_tells_attempts_in_order() {
         let network = "n".into();
-        let present = v1::Attempt { network, ended: None, ..attempt(2, 80_040) };
-        let text = render(&sample(), &[present, attempt(1, 40)], false);
+        let running = v1::Attempt { network, ended: None, ..attempt(2, 80_040) };
+        let text = render(&sample(), &[running, attempt(1, 40)], NO_EARLIER_ATTEMPTS);
         let expected = "
 timeline
   +0.00s  2027-01-15T08:00:00Z  submitted
@@ -199,12 +208,12 @@ timeline
     #[test]
     fn a_time_in_which_nothing_was_counted_leaves_the_dates_in_order() {
         // All coordinators were off for an hour between the submission and the placement.
-        let later = |ms: u64| v1::Stamp { cluster_ms: ms, wall_ms: 1_800_003_600_000 + ms };
-        let granted = Some(later(40));
-        let started = Some(later(290));
+        let an_hour_later = |ms: u64| v1::Stamp { cluster_ms: ms, wall_ms: 1_800_003_600_000 + ms };
+        let granted = Some(an_hour_later(40));
+        let started = Some(an_hour_later(290));
         let ended = None;
-        let present = v1::Attempt { granted, started, ended, ..attempt(1, 40) };
-        let text = render(&sample(), &[present], false);
+        let running = v1::Attempt { granted, started, ended, ..attempt(1, 40) };
+        let text = render(&sample(), &[running], NO_EARLIER_ATTEMPTS);
         let expected = "
 timeline
   +0.00s  2027-01-15T08:00:00Z  submitted
@@ -216,22 +225,22 @@ timeline
 
     #[test]
     fn only_the_last_attempts_are_told() {
-        let list: Vec<v1::Attempt> =
+        let newest_first: Vec<v1::Attempt> =
             (1..=7).rev().map(|number| attempt(number, u64::from(number) * 100_000)).collect();
-        let text = render(&sample(), &list, false);
+        let text = render(&sample(), &newest_first, NO_EARLIER_ATTEMPTS);
         assert!(!text.contains("attempt 2 ") && text.contains("attempt 3 placed"), "{text}");
         assert!(text.contains("yard show 812 --attempts"), "{text}");
-        let value = value(&sample(), &list);
+        let value = value(&sample(), &newest_first);
         assert_eq!(value[1]["event"], "placed");
         assert_eq!(value[1]["since_submit_ms"], 300_000);
-        assert_eq!(attempts(&list)[0]["attempt"], 3);
+        assert_eq!(attempts(&newest_first)[0]["attempt"], 3);
     }
 
     #[test]
     fn what_is_not_remembered_is_said() {
-        let text = render(&sample(), &[], false);
+        let text = render(&sample(), &[], NO_EARLIER_ATTEMPTS);
         assert!(text.contains("no attempt history"), "{text}");
-        let text = render(&v1::Job { attempt: 0, ..sample() }, &[], false);
+        let text = render(&v1::Job { attempt: 0, ..sample() }, &[], NO_EARLIER_ATTEMPTS);
         assert!(!text.contains("no attempt history"), "{text}");
     }
 }

@@ -1,18 +1,24 @@
-//! What running jobs use: a row for each task, or for each of its machines.
+//! The table of `yard top`: the resource usage of running jobs, with a row for each task or for
+//! each node of a task.
 
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use yard_proto::v1::Sample;
 
-/// From when on silence is pointed out: 10 minutes, the default of `stall.warn`.
+/// The inactivity after which a task is highlighted: 10 minutes, the default of `stall.warn`.
 const SILENT_MS: u64 = 10 * 60 * 1_000;
-/// From which share of the granted memory on it is pointed out, in hundredths.
+/// The percentage of its granted memory at which a task's memory use is highlighted.
 const FULL_PERCENT: u64 = 90;
+/// The index of the `MEMORY` column in [`listing`].
+const MEMORY_COLUMN: usize = 6;
+/// The index of the `SILENT` column in [`listing`].
+const SILENT_COLUMN: usize = 15;
 
-/// The samples of one task together, or one of them.
+/// The usage in one row: the sum of a task's per-node samples, or a single sample.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Sum {
+    /// The first sample, which identifies the job and the task.
     first: Sample,
     nodes: Vec<String>,
     ranks: u32,
@@ -26,29 +32,30 @@ struct Sum {
     log_bytes_per_s: Option<u64>,
     net_bytes_per_s: Option<u64>,
     gpus: u32,
-    /// Of all of its GPUs.
+    /// The sum of the utilization percentages of all GPUs.
     gpu_busy_percent: Option<u64>,
     gpu_memory_bytes: Option<u64>,
     processes: u32,
-    /// Of the machine that was silent for the shortest time.
+    /// The shortest time for which any of the nodes has been inactive.
     silent_ms: u64,
 }
 
-/// A row for each task that runs; for each of its machines with `by_node`.
+/// A row for each running task, or with `by_node` for each node of a task. A task's samples must be
+/// adjacent in `samples`.
 pub fn listing(samples: &[Sample], by_node: bool) -> Listing {
-    let mut sums: Vec<Sum> = Vec::new();
+    let mut totals: Vec<Sum> = Vec::new();
     for sample in samples {
-        let same = |sum: &&mut Sum| {
+        let is_same_row = |total: &&mut Sum| {
             let key = |sample: &Sample| (sample.job_id, sample.task_index, sample.attempt);
-            !by_node && key(&sum.first) == key(sample)
+            !by_node && key(&total.first) == key(sample)
         };
-        match sums.last_mut().filter(same) {
-            Some(sum) => sum.add(sample),
+        match totals.last_mut().filter(is_same_row) {
+            Some(total) => total.add(sample),
             None => {
                 let first = sample.clone();
-                let mut sum = Sum { first, silent_ms: u64::MAX, ..Sum::default() };
-                sum.add(sample);
-                sums.push(sum);
+                let mut total = Sum { first, silent_ms: u64::MAX, ..Sum::default() };
+                total.add(sample);
+                totals.push(total);
             }
         }
     }
@@ -70,13 +77,14 @@ pub fn listing(samples: &[Sample], by_node: bool) -> Listing {
         column("PROCS").right(),
         column("SILENT").right(),
     ];
-    let rows = sums.iter().map(|sum| sum.row(by_node)).collect();
+    let rows = totals.iter().map(|total| total.row(by_node)).collect();
     Listing { kind: "Sample", columns, rows }
 }
 
-fn add(to: &mut Option<u64>, value: Option<u64>) {
+/// Adds an optional measurement to an optional total.
+fn add(total: &mut Option<u64>, value: Option<u64>) {
     if let Some(value) = value {
-        *to = Some(to.unwrap_or(0).saturating_add(value));
+        *total = Some(total.unwrap_or(0).saturating_add(value));
     }
 }
 
@@ -97,27 +105,27 @@ impl Sum {
         add(&mut self.net_bytes_per_s, sample.net_bytes_per_s);
         add(&mut self.gpu_memory_bytes, sample.gpu_memory_bytes);
         let gpus = u64::from(sample.gpus);
-        let busy = sample.gpu_busy_percent;
-        add(&mut self.gpu_busy_percent, busy.map(|percent| u64::from(percent) * gpus));
+        let busy_percent = sample.gpu_busy_percent;
+        add(&mut self.gpu_busy_percent, busy_percent.map(|percent| u64::from(percent) * gpus));
         self.gpus = self.gpus.saturating_add(sample.gpus);
         self.silent_ms = self.silent_ms.min(sample.silent_ms);
     }
 
-    /// How busy its GPUs are on average.
+    /// The average utilization of the GPUs.
     fn gpu_busy(&self) -> Option<u64> {
         self.gpu_busy_percent.map(|sum| sum / u64::from(self.gpus.max(1)))
     }
 
     fn row(&self, by_node: bool) -> Row {
-        let first = &self.first;
-        let of = |used: Option<String>, granted: String| match used {
+        let sample = &self.first;
+        let used_of_granted = |used: Option<String>, granted: String| match used {
             Some(used) => format!("{used}/{granted}"),
             None => format!("{NONE}/{granted}"),
         };
-        let bytes = |count: Option<u64>| count.map_or(NONE.into(), text::bytes);
-        let name = match first.task_index {
-            0 => first.job_id.to_string(),
-            task => format!("{}[{task}]", first.job_id),
+        let optional_bytes = |count: Option<u64>| count.map_or(NONE.into(), text::bytes);
+        let name = match sample.task_index {
+            0 => sample.job_id.to_string(),
+            task => format!("{}[{task}]", sample.job_id),
         };
         let nodes = match self.nodes.as_slice() {
             [node] => node.clone(),
@@ -126,46 +134,50 @@ impl Sum {
         };
         let cells = vec![
             name.clone(),
-            first.job_name.clone(),
-            first.owner.clone(),
+            sample.job_name.clone(),
+            sample.owner.clone(),
             nodes,
             self.ranks.to_string(),
-            of(
+            used_of_granted(
+                // The CPU use is rounded down to hundredths.
                 self.cpu_milli.map(|milli| text::cpus(milli / 10 * 10)),
                 text::cpus(self.granted_cpu_milli),
             ),
-            of(self.memory_bytes.map(text::bytes), text::bytes(self.granted_memory_bytes)),
-            bytes(self.memory_peak_bytes),
+            used_of_granted(
+                self.memory_bytes.map(text::bytes),
+                text::bytes(self.granted_memory_bytes),
+            ),
+            optional_bytes(self.memory_peak_bytes),
             self.gpu_busy().map_or(NONE.into(), |percent| format!("{percent}%")),
-            bytes(self.gpu_memory_bytes),
-            bytes(self.read_bytes_per_s),
-            bytes(self.write_bytes_per_s),
-            bytes(self.net_bytes_per_s),
-            bytes(self.log_bytes_per_s),
+            optional_bytes(self.gpu_memory_bytes),
+            optional_bytes(self.read_bytes_per_s),
+            optional_bytes(self.write_bytes_per_s),
+            optional_bytes(self.net_bytes_per_s),
+            optional_bytes(self.log_bytes_per_s),
             self.processes.to_string(),
             if self.silent_ms == 0 { NONE.into() } else { text::span(self.silent_ms) },
         ];
         let mut tones = Vec::new();
-        let is_full = self.memory_bytes.is_some_and(|bytes| {
+        let is_near_memory_limit = self.memory_bytes.is_some_and(|bytes| {
             bytes.saturating_mul(100) >= self.granted_memory_bytes.saturating_mul(FULL_PERCENT)
         });
-        if is_full && self.granted_memory_bytes > 0 {
-            tones.push((6, Tone::Bad));
+        if is_near_memory_limit && self.granted_memory_bytes > 0 {
+            tones.push((MEMORY_COLUMN, Tone::Bad));
         }
         if self.silent_ms >= SILENT_MS {
-            tones.push((15, Tone::Bad));
+            tones.push((SILENT_COLUMN, Tone::Bad));
         }
         Row { cells, value: to_value(self.sample()), name, tones }
     }
 
     fn sample(&self) -> json::Sample {
-        let first = &self.first;
+        let sample = &self.first;
         json::Sample {
-            job: first.job_id,
-            task: first.task_index,
-            attempt: first.attempt,
-            name: first.job_name.clone(),
-            owner: first.owner.clone(),
+            job: sample.job_id,
+            task: sample.task_index,
+            attempt: sample.attempt,
+            name: sample.job_name.clone(),
+            owner: sample.owner.clone(),
             nodes: self.nodes.clone(),
             gpu_busy_percent: self.gpu_busy(),
             ranks: self.ranks,
@@ -182,7 +194,7 @@ impl Sum {
             log_bytes_per_s: self.log_bytes_per_s,
             processes: self.processes,
             silent_ms: self.silent_ms,
-            age_ms: first.age_ms,
+            age_ms: sample.age_ms,
         }
     }
 }
@@ -192,6 +204,9 @@ mod tests {
     use super::*;
     use crate::output::Format;
     use serde_json::json;
+
+    const BY_TASK: bool = false;
+    const BY_NODE: bool = true;
 
     fn sample(node: &str, task_index: u32, silent_ms: u64) -> Sample {
         Sample {
@@ -216,16 +231,17 @@ mod tests {
     #[test]
     fn the_machines_of_a_task_are_one_row_or_many() {
         let samples = [sample("n1", 0, 0), sample("n2", 0, 900_000), sample("n1", 1, 700_000)];
-        let table = listing(&samples, false).render(Format::Csv);
+        let table = listing(&samples, BY_TASK).render(Format::Csv);
         let lines: Vec<&str> = table.lines().collect();
         assert_eq!(lines.len(), 3, "{table}");
         assert!(lines[1].starts_with("812,llama,ann,2,16,15/32,6GiB/16GiB,"), "{table}");
-        assert!(lines[1].ends_with(",40,-"), "one of its machines is not silent: {table}");
+        assert!(lines[1].ends_with(",40,-"), "one of the task's nodes is active: {table}");
         assert!(lines[2].starts_with("812[1],llama,ann,n1,8,"), "{table}");
         assert!(lines[2].ends_with("11m40s"), "{table}");
-        assert_eq!(listing(&samples, true).rows.len(), 3);
-        let json = listing(&samples, false).render(Format::Json);
-        let json: serde_json::Value = serde_json::from_str(&json).expect("it is JSON");
+        assert_eq!(listing(&samples, BY_NODE).rows.len(), 3);
+        let json = listing(&samples, BY_TASK).render(Format::Json);
+        let json: serde_json::Value =
+            serde_json::from_str(&json).expect("the listing is valid JSON");
         assert_eq!(json["items"][0]["nodes"], json!(["n1", "n2"]));
         assert_eq!(json["items"][0]["memory_peak_bytes"], json!(null));
         assert_eq!(json["items"][0]["gpu_busy_percent"], json!(null));
@@ -233,15 +249,15 @@ mod tests {
 
     #[test]
     fn gpus_of_several_machines_are_busy_on_average() {
-        let with = |node: &str, gpus, percent| Sample {
+        let gpu_sample = |node: &str, gpus, percent| Sample {
             gpus,
             gpu_busy_percent: Some(percent),
             gpu_memory_bytes: Some(1 << 30),
             net_bytes_per_s: Some(2_048),
             ..sample(node, 0, 0)
         };
-        let samples = [with("n1", 3, 100), with("n2", 1, 20)];
-        let table = listing(&samples, false).render(Format::Csv);
+        let samples = [gpu_sample("n1", 3, 100), gpu_sample("n2", 1, 20)];
+        let table = listing(&samples, BY_TASK).render(Format::Csv);
         assert!(table.contains(",80%,2GiB,-,-,4KiB,4KiB,40,-"), "{table}");
     }
 }

@@ -6,23 +6,26 @@ use yard_proto::v1::constraint::What;
 
 const ADD_NODES: &str = "request fewer resources or nodes, or add nodes";
 
-/// The warning for a group that too few nodes match. `largest` has the most CPUs, memory and disk
-/// of the nodes that the job may use. `missing` names a node that would otherwise match.
+/// The warning for a group (one role of a gang) that too few nodes match. `largest` has the most
+/// CPUs, memory and disk of any node that the job may use. `missing_capability` names a node that
+/// would match if it had that capability.
 pub fn too_few_nodes(
     group: &v1::GroupNumbers,
     largest: Option<v1::ResourceAmounts>,
-    missing: Option<&MissingCapability<'_>>,
+    missing_capability: Option<&MissingCapability<'_>>,
 ) -> v1::Warning {
-    let fix = missing.map(|missing| {
-        let why = match missing.cause {
-            CapabilityCause::Prerequisite(why) | CapabilityCause::Volume(why) => why.into(),
+    let fix = missing_capability.map(|missing| {
+        let reason = match missing.cause {
+            CapabilityCause::Prerequisite(reason) | CapabilityCause::Volume(reason) => {
+                reason.into()
+            }
             CapabilityCause::UnknownToAgent(version) => {
                 format!("its agent ({version}) does not offer that")
             }
         };
         let node = missing.nodes.join(", ");
         let name = missing.name;
-        format!("node {node} is large enough, but lacks {name}: {why}")
+        format!("node {node} is large enough, but lacks {name}: {reason}")
     });
     v1::Warning {
         field: if group.name == "main" { String::new() } else { format!("roles.{}", group.name) },
@@ -31,45 +34,62 @@ pub fn too_few_nodes(
     }
 }
 
-/// The warning of a dry run, from the scheduler's explanation. `missing` is the text about missing
-/// capabilities, if there are any.
-pub fn from_explanation(explanation: &v1::Explanation, missing: Option<String>) -> v1::Warning {
-    let changes: Vec<&str> = explanation.changes.iter().map(|one| one.text.as_str()).collect();
-    let fix = match changes.is_empty() {
-        true if missing.is_some() => "upgrade the agents, or install what the nodes lack".into(),
-        true => ADD_NODES.into(),
-        false => changes.join("; or "),
+/// The warning of a dry run, from the scheduler's explanation. `missing_capabilities` is the
+/// message about them, if any are missing.
+pub fn from_explanation(
+    explanation: &v1::Explanation,
+    missing_capabilities: Option<String>,
+) -> v1::Warning {
+    let changes: Vec<&str> =
+        explanation.changes.iter().map(|change| change.text.as_str()).collect();
+    let fix = if !changes.is_empty() {
+        changes.join("; or ")
+    } else if missing_capabilities.is_some() {
+        "upgrade the agents, or install what the nodes lack".into()
+    } else {
+        ADD_NODES.into()
     };
-    let first = explanation.constraints.first().map(|first| {
-        let short = match &first.what {
+    let first_constraint = explanation.constraints.first().map(|constraint| {
+        // `ever` counts the nodes that could run the group if they were empty.
+        let unsatisfiable_group = match &constraint.what {
             Some(What::Nodes(list)) => list.groups.iter().find(|group| group.ever < group.wanted),
             _ => None,
         };
-        short.map_or_else(|| first.text.replace('\n', "; "), |group| shortage(group, None))
+        unsatisfiable_group
+            .map_or_else(|| constraint.text.replace('\n', "; "), |group| shortage(group, None))
     });
-    v1::Warning { field: String::new(), message: missing.or(first).unwrap_or_default(), fix }
+    let message = missing_capabilities.or(first_constraint).unwrap_or_default();
+    v1::Warning { field: String::new(), message, fix }
 }
 
-/// The request of a group, and what the cluster has instead.
+/// A message that compares a group's request with the cluster's nodes.
 fn shortage(group: &v1::GroupNumbers, largest: Option<v1::ResourceAmounts>) -> String {
-    let wanted = group.amounts.unwrap_or_default();
-    let exceeded = largest.and_then(|has| {
-        (wanted.cpu_milli > has.cpu_milli)
-            .then(|| constraint::cpus(has.cpu_milli))
-            .or((wanted.memory_bytes > has.memory_bytes)
-                .then(|| constraint::memory(has.memory_bytes)))
-            .or((wanted.disk_bytes > has.disk_bytes).then(|| constraint::disk(has.disk_bytes)))
+    let requested = group.amounts.unwrap_or_default();
+    // The largest node's amount of the first resource that the request exceeds.
+    let exceeded_amount = largest.and_then(|largest| {
+        if requested.cpu_milli > largest.cpu_milli {
+            Some(constraint::cpus(largest.cpu_milli))
+        } else if requested.memory_bytes > largest.memory_bytes {
+            Some(constraint::memory(largest.memory_bytes))
+        } else if requested.disk_bytes > largest.disk_bytes {
+            Some(constraint::disk(largest.disk_bytes))
+        } else {
+            None
+        }
     });
-    let found = match (group.ever, exceeded) {
+    let reason = match (group.ever, exceeded_amount) {
         _ if group.nodes == 0 => "the cluster has no nodes".into(),
         _ if group.lacks_gpus => "no node has a GPU".into(),
-        (0, Some(has)) => format!("the largest node has {has}"),
+        (0, Some(amount)) => format!("the largest node has {amount}"),
         (0, None) if group.unfit.is_empty() => "no node matches".into(),
         (0, None) => format!("no node matches ({})", constraint::unfit(group)),
         (count, _) => format!("only {} could ever run it", constraint::nodes(count)),
     };
-    let who = if group.name == "main" { "it".into() } else { format!("role {}", group.name) };
-    format!("the job will stay queued: {who} needs {}, and {found}", constraint::request(group))
+    let subject = if group.name == "main" { "it".into() } else { format!("role {}", group.name) };
+    format!(
+        "the job will stay queued: {subject} needs {}, and {reason}",
+        constraint::request(group)
+    )
 }
 
 #[cfg(test)]

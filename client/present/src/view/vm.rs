@@ -7,7 +7,12 @@ use crate::text::{self, NONE, harmless};
 use serde_json::Value;
 use yard_proto::v1::{self, MachineReason, MachineState, ProviderErrorKind};
 
-/// Machines as a list. `now` is the cluster's time.
+/// The index of the `STATE` column in [`listing`].
+const STATE_COLUMN: usize = 2;
+/// The most job ids that [`jobs`] lists.
+const JOBS_LISTED_MAX: usize = 8;
+
+/// Machines as a list. `now` is the coordinator's current time.
 pub fn listing(machines: &[v1::Machine], now: &v1::Stamp) -> Listing {
     let columns = vec![
         column("NAME"),
@@ -30,7 +35,7 @@ pub fn listing(machines: &[v1::Machine], now: &v1::Stamp) -> Listing {
 fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
     let or_none = |text: String| if text.is_empty() { NONE.into() } else { text };
     let cost = machine.price_micros.and(machine.time).map(|time| text::cost(time.cost_micros));
-    let note = match (&machine.retrying, &machine.unsaved) {
+    let reason_cell = match (&machine.retrying, &machine.unsaved) {
         (Some(error), _) => format!("retrying: {}", provider_error(error)),
         (None, Some(_)) if is_kept(machine) => "kept: holds the only copy of data".into(),
         (None, _) => why(machine),
@@ -47,7 +52,7 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
         machine.idle_ms.map_or(NONE.into(), text::duration),
         machine.reboots.to_string(),
         or_none(cost.unwrap_or_default()),
-        or_none(note),
+        or_none(reason_cell),
     ];
     let tone = match machine.state() {
         MachineState::Idle | MachineState::Busy => Tone::Good,
@@ -58,7 +63,12 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
         MachineState::Unhealthy | MachineState::Rebooting => Tone::Bad,
         MachineState::Deleting | MachineState::Deleted | MachineState::Unspecified => Tone::Dim,
     };
-    Row { cells, value: value(machine), name: machine.name.clone(), tones: vec![(2, tone)] }
+    Row {
+        cells,
+        value: value(machine),
+        name: machine.name.clone(),
+        tones: vec![(STATE_COLUMN, tone)],
+    }
 }
 
 /// Whether a machine is draining, or is being or has been deleted.
@@ -66,7 +76,7 @@ pub fn is_leaving(state: MachineState) -> bool {
     matches!(state, MachineState::Draining | MachineState::Deleting | MachineState::Deleted)
 }
 
-/// Whether a machine's removal was cancelled because it holds the only copy of data.
+/// Whether a machine is *kept*: its removal was cancelled because it holds the only copy of data.
 pub fn is_kept(machine: &v1::Machine) -> bool {
     machine.unsaved.is_some() && !is_leaving(machine.state())
 }
@@ -81,10 +91,13 @@ fn why(machine: &v1::Machine) -> String {
     }
 }
 
-/// Why a machine is rebooted or removed; empty without a reason.
+/// Describes the `MachineReason` with this number: why a machine is rebooted or removed. Empty if
+/// the reason is unspecified.
 pub fn reason(number: i32, error: Option<&v1::ProviderError>) -> String {
-    let Ok(known) = MachineReason::try_from(number) else { return text::machine_reason(number) };
-    let words = match known {
+    let Ok(machine_reason) = MachineReason::try_from(number) else {
+        return text::machine_reason(number);
+    };
+    let description = match machine_reason {
         MachineReason::Unspecified => "",
         MachineReason::Idle => "idle",
         MachineReason::Resized => "the pool was scaled down",
@@ -99,10 +112,11 @@ pub fn reason(number: i32, error: Option<&v1::ProviderError>) -> String {
         MachineReason::Stopped => "stopped or deleted from outside the cluster",
         MachineReason::KeptTooLong => "deleted with its unsaved data after --keep-at-most",
     };
-    error.map_or(words.into(), |error| format!("{words}: {}", provider_error(error)))
+    error.map_or(description.into(), |error| format!("{description}: {}", provider_error(error)))
 }
 
-/// A provider's error on one line, with its class where the class says more than the message.
+/// A provider's error on one line, followed by its kind if that is lack of capacity, a quota or
+/// throttling.
 pub fn provider_error(error: &v1::ProviderError) -> String {
     let message = one_line(&error.message);
     match error.kind() {
@@ -115,6 +129,7 @@ pub fn provider_error(error: &v1::ProviderError) -> String {
     }
 }
 
+/// Removes control characters and line breaks from an untrusted text.
 pub(super) fn one_line(text: &str) -> String {
     harmless(text.trim()).replace('\n', " ")
 }
@@ -128,7 +143,7 @@ pub(super) fn offering(shape: &str, zone: &str) -> String {
 pub fn jobs(ids: &[u64]) -> String {
     match ids {
         [job] => format!("job {job}"),
-        few if few.len() <= 8 => {
+        few if few.len() <= JOBS_LISTED_MAX => {
             format!("jobs {}", few.iter().map(u64::to_string).collect::<Vec<_>>().join(" "))
         }
         many => format!("{} jobs", many.len()),
@@ -137,26 +152,28 @@ pub fn jobs(ids: &[u64]) -> String {
 
 /// The data of which a machine holds the only copy: `2GiB of outputs and logs of job 8`.
 pub fn unsaved(data: &v1::UnsavedData) -> String {
-    let of = match data.job_ids.as_slice() {
+    let of_jobs = match data.job_ids.as_slice() {
         [] => String::new(),
         [job] => format!(" of job {job}"),
-        // All of them, since the operator must save their files before a forced removal.
+        // List all jobs, since the operator must save their files before a forced removal.
         ids => format!(" of jobs {}", ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ")),
     };
     if data.bytes == 0 {
         // Checkpoints, metrics and served volumes are not measured.
-        return format!("data{of}");
+        return format!("data{of_jobs}");
     }
-    format!("{} of outputs and logs{of}", text::bytes(data.bytes))
+    format!("{} of outputs and logs{of_jobs}", text::bytes(data.bytes))
 }
 
-/// Why a machine is kept, and the fix; none if it is not kept.
+/// The problem and the fix for a machine that [`is_kept`]; `None` for any other machine.
 pub fn kept(machine: &v1::Machine) -> Option<(String, String)> {
     let data = machine.unsaved.as_ref().filter(|_| is_kept(machine))?;
     let name = &machine.name;
-    let why = one_line(&data.why);
-    let problem =
-        format!("machine {name} is kept, because it has the only copy of {}: {why}", unsaved(data));
+    let cause = one_line(&data.why);
+    let problem = format!(
+        "machine {name} is kept, because it has the only copy of {}: {cause}",
+        unsaved(data)
+    );
     let remedy = if data.bytes == 0 {
         "remove that cause"
     } else {
@@ -170,30 +187,32 @@ pub fn kept(machine: &v1::Machine) -> Option<(String, String)> {
     Some((problem, fix))
 }
 
-/// Lines about data that keeps a machine, and about provider calls that keep failing.
+/// Lines about unsaved data that prevents a machine's removal, and about provider calls that keep
+/// failing.
 pub(super) fn problem_lines(machine: &v1::Machine) -> String {
-    let kept = kept(machine).map(|(problem, fix)| format!("{problem}\n  fix: {fix}\n"));
-    let retrying = machine.retrying.as_ref().map(|error| {
+    let unsaved_data_lines =
+        kept(machine).map(|(problem, fix)| format!("{problem}\n  fix: {fix}\n"));
+    let retry_line = machine.retrying.as_ref().map(|error| {
         let error = provider_error(error);
         format!("provider calls for machine {} fail and are retried: {error}\n", machine.name)
     });
-    kept.into_iter().chain(retrying).collect()
+    unsaved_data_lines.into_iter().chain(retry_line).collect()
 }
 
 /// One machine with its errors and boot logs, as `yard machine show` prints it.
-pub fn details(answer: v1::GetMachineResponse) -> Item {
-    let value = to_value(json::MachineDetails::from(&answer));
-    let machine = answer.machine.unwrap_or_default();
+pub fn details(response: v1::GetMachineResponse) -> Item {
+    let value = to_value(json::MachineDetails::from(&response));
+    let machine = response.machine.unwrap_or_default();
     let mut text = describe(&machine) + &problem_lines(&machine);
-    for error in &answer.errors {
-        let when = text::moment(error.wall_ms);
-        let why = reason(error.reason, error.error.as_ref());
-        let of = if error.machine == machine.name {
+    for error in &response.errors {
+        let time = text::moment(error.wall_ms);
+        let cause = reason(error.reason, error.error.as_ref());
+        let of_other_machine = if error.machine == machine.name {
             String::new()
         } else {
             format!(" of machine {}, the latest to fail in this way", error.machine)
         };
-        text += &format!("error at {when}{of}: {why}\n");
+        text += &format!("error at {time}{of_other_machine}: {cause}\n");
         if !error.boot_log.is_empty() {
             text += "  boot log:\n";
             text.extend(error.boot_log.lines().map(|line| format!("  | {}\n", escaped(line))));
@@ -204,8 +223,9 @@ pub fn details(answer: v1::GetMachineResponse) -> Item {
     if machine.has_node {
         let name = &machine.name;
         text += &format!("see also `yard node show {name}`");
-        let has_failed = matches!(machine.state(), MachineState::Setup | MachineState::Unhealthy);
-        if has_failed {
+        let may_have_failed_setup =
+            matches!(machine.state(), MachineState::Setup | MachineState::Unhealthy);
+        if may_have_failed_setup {
             text += &format!(", and `yard node logs {name}` for the setup script's log");
         }
         text.push('\n');
@@ -222,15 +242,15 @@ fn escaped(line: &str) -> String {
 }
 
 fn describe(machine: &v1::Machine) -> String {
-    // A machine of which only errors remain has no times and no capacity.
-    let ordered = Some(machine.ordered_wall_ms).filter(|ms| *ms > 0);
-    let after_order = |wall_ms: Option<u64>| {
+    // If only a machine's errors are still on record, its times and capacity type are unknown.
+    let ordered_wall_ms = Some(machine.ordered_wall_ms).filter(|ms| *ms > 0);
+    let time_with_delay = |wall_ms: Option<u64>| {
         wall_ms.map_or(String::new(), |ms| {
-            let span = text::span(ms.saturating_sub(machine.ordered_wall_ms));
-            format!("{} ({span} after the request)", text::moment(ms))
+            let delay = text::span(ms.saturating_sub(machine.ordered_wall_ms));
+            format!("{} ({delay} after the request)", text::moment(ms))
         })
     };
-    let capacity = ordered.map(|_| text::capacity(machine.capacity).to_lowercase());
+    let capacity = ordered_wall_ms.map(|_| text::capacity(machine.capacity).to_lowercase());
     let cost = machine.price_micros.zip(machine.time).map(|(price, time)| {
         format!("{} at {}/h", text::cost(time.cost_micros), text::price(price))
     });
@@ -246,9 +266,9 @@ fn describe(machine: &v1::Machine) -> String {
         ("capacity", capacity.unwrap_or_default()),
         ("VM image", machine.vm_image.clone()),
         ("ordered for", machine.gang_job_id.map(|job| format!("job {job}")).unwrap_or_default()),
-        ("requested", ordered.map(text::moment).unwrap_or_default()),
-        ("created", after_order(machine.created_wall_ms)),
-        ("ready", after_order(machine.ready_wall_ms)),
+        ("requested", ordered_wall_ms.map(text::moment).unwrap_or_default()),
+        ("created", time_with_delay(machine.created_wall_ms)),
+        ("ready", time_with_delay(machine.ready_wall_ms)),
         ("deleted", machine.deleted_wall_ms.map(text::moment).unwrap_or_default()),
         ("jobs", job_ids.join(" ")),
         ("idle for", machine.idle_ms.map(text::duration).unwrap_or_default()),
@@ -328,8 +348,8 @@ mod tests {
             let csv = listing(std::slice::from_ref(machine), &now).render(Format::Csv);
             csv.lines().nth(1).unwrap().to_string()
         };
-        let kept = "gpu-1,gpu,Idle,big,-,spot,0,1m,-,0,-,kept: holds the only copy of data";
-        assert_eq!(line(&machine), kept);
+        let kept_row = "gpu-1,gpu,Idle,big,-,spot,0,1m,-,0,-,kept: holds the only copy of data";
+        assert_eq!(line(&machine), kept_row);
         machine.set_state(MachineState::Draining);
         assert_eq!(line(&machine), "gpu-1,gpu,Draining,big,-,spot,0,1m,-,0,-,idle");
     }

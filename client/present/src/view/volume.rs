@@ -1,4 +1,5 @@
-//! One volume, and what jobs can do on it.
+//! Describes one volume: the file operations that it supports, the jobs that mount it, and the
+//! effect of rotating its secret.
 
 use crate::json::{self, to_value};
 use crate::output::{Format, Item};
@@ -13,7 +14,7 @@ use yard_proto::v1;
 const UPLOAD_DELAY_S: u32 = 2;
 /// The first version whose agents pass a new key to running mounts.
 const ROTATION_SINCE: [u32; 3] = [0, 5, 0];
-/// Nodes with an older agent that one warning names.
+/// The most nodes with an older agent that one warning names.
 const OLD_NODES_MAX: usize = 16;
 
 /// A volume as `yard mount show` prints it.
@@ -26,7 +27,7 @@ pub fn details(volume: &v1::Volume) -> Item {
     if let Some(users) = users(volume) {
         text += &format!("mounted by       {users}\n");
     }
-    let can = abilities.map(|abilities| json::VolumeAbilities {
+    let abilities_json = abilities.map(|abilities| json::VolumeAbilities {
         rename_in_one_step: abilities.renames,
         append: abilities.appends,
         overwrite: abilities.overwrites,
@@ -35,7 +36,7 @@ pub fn details(volume: &v1::Volume) -> Item {
     });
     row.value = to_value(json::VolumeDetails {
         volume: volume.into(),
-        can,
+        can: abilities_json,
         running_jobs: volume.running_jobs,
         running_job_ids: volume.running_job_ids.clone(),
         pools: volume.pools.clone(),
@@ -43,7 +44,8 @@ pub fn details(volume: &v1::Volume) -> Item {
     Item { kind: listing.kind, row, text }
 }
 
-/// What a new value of `secret` means for running jobs: a paragraph for each volume in use.
+/// The effect of a new value of `secret` on running jobs: a paragraph for each mounted volume that
+/// uses it.
 pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) -> Vec<String> {
     let note = |volume: &v1::Volume| {
         let definition: Value = serde_json::from_str(&volume.definition).ok()?;
@@ -62,80 +64,90 @@ pub fn rotation_notes(volumes: &[v1::Volume], nodes: &[v1::Node], secret: &str) 
             ("custom", _) => "Running mounts switch only if their program reads its secret again",
             _ => "Running mounts keep the old key",
         };
-        let old = on_old_agents(volume, nodes).map_or(String::new(), |list| {
+        let old_agents_note = on_old_agents(volume, nodes).map_or(String::new(), |list| {
             format!("Agents before 0.5.0 keep the old key, and do not report that: {list}.\n  ")
         });
         Some(format!(
             "warning: volume {} uses this secret, and is mounted by {users}.\n  {effect}.\n  \
-             {old}Keep the old key valid until `yard logs` confirms the switch for each job, or \
-             writes may be lost.\n  To restart a job with the new key: yard requeue JOB",
+             {old_agents_note}Keep the old key valid until `yard logs` confirms the switch for \
+             each job, or writes may be lost.\n  To restart a job with the new key: yard requeue \
+             JOB",
             volume.name
         ))
     };
     volumes.iter().filter_map(note).collect()
 }
 
-/// The running jobs and the pools that mount a volume; none if it is not in use.
+/// Lists the running jobs and the pools that mount a volume; `None` if it is not in use.
 pub fn users(volume: &v1::Volume) -> Option<String> {
     let ids = &volume.running_job_ids;
     let mut users: Vec<String> = ids.iter().map(|id| format!("job {id}")).collect();
-    let others = u64::from(volume.running_jobs).saturating_sub(ids.len() as u64);
-    users.extend((others > 0).then(|| format!("{others} other jobs")));
+    let unlisted_jobs = u64::from(volume.running_jobs).saturating_sub(ids.len() as u64);
+    users.extend((unlisted_jobs > 0).then(|| format!("{unlisted_jobs} other jobs")));
     users.extend(volume.pools.iter().map(|pool| format!("the jobs of pool {pool}")));
     (!users.is_empty()).then(|| users.join(", "))
 }
 
-/// The users of a volume on nodes whose agents cannot rotate keys; none if there are none.
+/// Lists the jobs that may mount a volume on nodes whose agents cannot rotate keys; `None` if there
+/// are no such jobs.
 fn on_old_agents(volume: &v1::Volume, nodes: &[v1::Node]) -> Option<String> {
-    let listed = &volume.running_job_ids;
-    let has_unlisted = u64::from(volume.running_jobs) > listed.len() as u64;
+    let listed_job_ids = &volume.running_job_ids;
+    let has_unlisted_jobs = u64::from(volume.running_jobs) > listed_job_ids.len() as u64;
     let describe = |node: &v1::Node| {
         if version_numbers(&node.agent_version)? >= ROTATION_SINCE || node.job_ids.is_empty() {
             return None;
         }
-        let jobs = node.job_ids.iter().filter(|id| listed.contains(id));
+        let jobs = node.job_ids.iter().filter(|id| listed_job_ids.contains(id));
         let jobs: Vec<String> = jobs.map(|id| format!("job {id}")).collect();
-        let may_have_more = has_unlisted || volume.pools.contains(&node.pool);
-        if may_have_more && jobs.len() < node.job_ids.len() {
+        let may_have_unlisted_jobs = has_unlisted_jobs || volume.pools.contains(&node.pool);
+        if may_have_unlisted_jobs && jobs.len() < node.job_ids.len() {
             Some(format!("any job on {}", node.name))
         } else {
             (!jobs.is_empty()).then(|| format!("{} on {}", jobs.join(", "), node.name))
         }
     };
-    let mut found: Vec<String> = nodes.iter().filter_map(describe).collect();
-    let more = found.len().saturating_sub(OLD_NODES_MAX);
-    found.truncate(OLD_NODES_MAX);
-    found.extend((more > 0).then(|| format!("jobs on {more} more nodes (see `yard doctor`)")));
-    (!found.is_empty()).then(|| found.join("; "))
+    let mut descriptions: Vec<String> = nodes.iter().filter_map(describe).collect();
+    let omitted = descriptions.len().saturating_sub(OLD_NODES_MAX);
+    descriptions.truncate(OLD_NODES_MAX);
+    descriptions
+        .extend((omitted > 0).then(|| format!("jobs on {omitted} more nodes (see `yard doctor`)")));
+    (!descriptions.is_empty()).then(|| descriptions.join("; "))
 }
 
-/// What jobs can do on a volume; none: only its program knows, or a later version of `yard`.
+/// The file operations that a volume supports. `None` if they are not known: for a local directory,
+/// a custom mount program, or a kind that is newer than this version of `yard`.
 fn abilities(volume: &Value) -> Option<Abilities> {
     let kind = volume["kind"].as_str()?;
     let abilities =
         VolumeKind::ALL.iter().find(|known| known.as_str() == kind)?.rules().abilities?;
-    let configured = volume["options"][bucket::CACHE_TIME].as_str().and_then(bucket::cache_time_s);
-    let default = (volume["read_only"] == true).then_some(bucket::READ_ONLY_CACHE_TIME_S);
-    let cache_time_s = configured.or(default).filter(|_| bucket::is_bucket(kind));
-    let seen_after_s = abilities.seen_after_s.max(cache_time_s.map(|s| s + UPLOAD_DELAY_S));
+    let configured_cache_time_s =
+        volume["options"][bucket::CACHE_TIME].as_str().and_then(bucket::cache_time_s);
+    let default_cache_time_s =
+        (volume["read_only"] == true).then_some(bucket::READ_ONLY_CACHE_TIME_S);
+    let cache_time_s =
+        configured_cache_time_s.or(default_cache_time_s).filter(|_| bucket::is_bucket(kind));
+    let seen_after_s =
+        abilities.seen_after_s.max(cache_time_s.map(|cache_s| cache_s + UPLOAD_DELAY_S));
     Some(Abilities { seen_after_s, ..abilities })
 }
 
 fn describe(abilities: &Abilities) -> String {
     let Abilities { renames, appends, overwrites, locks, seen_after_s } = *abilities;
-    let yes = |can: bool, no: &str| if can { "yes".to_string() } else { no.to_string() };
-    let seen = match seen_after_s {
+    let yes_or = |is_supported: bool, otherwise: &str| {
+        if is_supported { "yes".to_string() } else { otherwise.to_string() }
+    };
+    let visibility = match seen_after_s {
         None => "never: each node has its own".into(),
         Some(0) => "immediately".into(),
         Some(seconds) => format!("within {}", format_duration(u64::from(seconds) * 1_000)),
     };
     format!(
         "rename           {}\nappend           {}\noverwrite        {}\nlocks            {}\n\
-         seen elsewhere   {seen}\n",
-        yes(renames, "copies the file"),
-        yes(appends, "no"),
-        yes(overwrites, "no"),
-        yes(locks, "between jobs of one node"),
+         seen elsewhere   {visibility}\n",
+        yes_or(renames, "copies the file"),
+        yes_or(appends, "no"),
+        yes_or(overwrites, "no"),
+        yes_or(locks, "between jobs of one node"),
     )
 }
 
@@ -166,11 +178,11 @@ mod tests {
 
     #[test]
     fn the_visibility_delay_includes_the_cache_time() {
-        let delay = |definition: Value| abilities(&definition).unwrap().seen_after_s;
-        assert_eq!(delay(json!({"kind": "s3"})), Some(10));
-        assert_eq!(delay(json!({"kind": "s3", "read_only": true})), Some(302));
-        assert_eq!(delay(json!({"kind": "gcs", "options": {"cache_time": "1h"}})), Some(3_602));
-        assert_eq!(delay(json!({"kind": "nfs", "read_only": true})), Some(60));
+        let delay_s = |definition: Value| abilities(&definition).unwrap().seen_after_s;
+        assert_eq!(delay_s(json!({"kind": "s3"})), Some(10));
+        assert_eq!(delay_s(json!({"kind": "s3", "read_only": true})), Some(302));
+        assert_eq!(delay_s(json!({"kind": "gcs", "options": {"cache_time": "1h"}})), Some(3_602));
+        assert_eq!(delay_s(json!({"kind": "nfs", "read_only": true})), Some(60));
     }
 
     #[test]

@@ -22,7 +22,8 @@ fn healthy() -> v1::ManagedPool {
         boot_timeout_ms: 1_200_000,
         ..v1::Provisioning::default()
     };
-    let counted = |state: v1::MachineState, count| v1::MachineCount { state: state.into(), count };
+    let machine_count =
+        |state: v1::MachineState, count| v1::MachineCount { state: state.into(), count };
     let instance = v1::ProviderInstance {
         host: "head".into(),
         version: "0.4.0".into(),
@@ -38,7 +39,10 @@ fn healthy() -> v1::ManagedPool {
     };
     v1::ManagedPool {
         settings: Some(settings),
-        machines: vec![counted(v1::MachineState::Booting, 1), counted(v1::MachineState::Busy, 2)],
+        machines: vec![
+            machine_count(v1::MachineState::Booting, 1),
+            machine_count(v1::MachineState::Busy, 2),
+        ],
         target: Some(3),
         shapes: vec![v1::ShapeStatus { described: Some(described), ..Default::default() }],
         instance: Some(instance),
@@ -63,7 +67,8 @@ cost          30.60 so far, now 9.18/h
 ";
     assert_eq!(describe("gpu", &healthy()), expected);
     let value = crate::json::to_value(crate::json::ManagedPool::from(&healthy()));
-    assert_eq!((&value["machines"]["busy"], &value["machines"]["idle"]), (&json!(2), &json!(0)));
+    assert_eq!(value["machines"]["busy"], json!(2));
+    assert_eq!(value["machines"]["idle"], json!(0));
     assert_eq!(value["time"]["idle_ms"], 3 * HOUR_MS / 2);
 }
 
@@ -113,20 +118,22 @@ fn every_problem_is_shown_with_its_fix() {
 
 #[test]
 fn the_cost_says_how_much_time_had_no_price() {
-    let time = v1::MachineTime { total_ms: HOUR_MS, unpriced_ms: HOUR_MS, ..Default::default() };
-    assert_eq!(cost(&time, 0), "");
-    let partly = v1::MachineTime { unpriced_ms: HOUR_MS / 2, cost_micros: 1_005_000, ..time };
-    assert_eq!(cost(&partly, 0), "1.01 so far, now 0.00/h; 0.50 machine-hours had no price");
+    let unpriced =
+        v1::MachineTime { total_ms: HOUR_MS, unpriced_ms: HOUR_MS, ..Default::default() };
+    assert_eq!(cost(&unpriced, 0), "");
+    let partly_priced =
+        v1::MachineTime { unpriced_ms: HOUR_MS / 2, cost_micros: 1_005_000, ..unpriced };
+    assert_eq!(cost(&partly_priced, 0), "1.01 so far, now 0.00/h; 0.50 machine-hours had no price");
 }
 
 #[test]
 fn a_list_gains_columns_only_if_a_pool_is_managed() {
-    let plain = v1::Pool { name: "default".into(), ..v1::Pool::default() };
-    let released = "name,nodes,cpus,mem,gpus,lease,setup,image,description";
-    let csv = pools(std::slice::from_ref(&plain)).render(Format::Csv);
-    assert_eq!(csv.lines().next(), Some(released));
-    let csv = pools(&[plain, v1::Pool { managed: Some(healthy()), ..Default::default() }]);
-    let csv = csv.render(Format::Csv);
-    assert!(csv.starts_with(&format!("{released},provider,min,max,machines\n")), "{csv}");
+    let unmanaged = v1::Pool { name: "default".into(), ..v1::Pool::default() };
+    let released_header = "name,nodes,cpus,mem,gpus,lease,setup,image,description";
+    let csv = pools(std::slice::from_ref(&unmanaged)).render(Format::Csv);
+    assert_eq!(csv.lines().next(), Some(released_header));
+    let managed = v1::Pool { managed: Some(healthy()), ..Default::default() };
+    let csv = pools(&[unmanaged, managed]).render(Format::Csv);
+    assert!(csv.starts_with(&format!("{released_header},provider,min,max,machines\n")), "{csv}");
     assert!(csv.ends_with(",cloud,0,32,\"1 booting, 2 busy\"\n"), "{csv}");
 }

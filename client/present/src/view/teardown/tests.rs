@@ -1,9 +1,9 @@
 use super::*;
 use serde_json::Value;
 
-fn pool(max: u32, is_connected: bool) -> v1::Pool {
+fn pool(machines_max: u32, is_connected: bool) -> v1::Pool {
     let managed = v1::ManagedPool {
-        settings: Some(v1::Provisioning { max, ..Default::default() }),
+        settings: Some(v1::Provisioning { max: machines_max, ..Default::default() }),
         instance: is_connected.then(Default::default),
         ..Default::default()
     };
@@ -17,34 +17,39 @@ fn machine(state: MachineState) -> v1::Machine {
 
 #[test]
 fn only_an_obstacle_that_can_disappear_is_waited_for() {
-    let kept = v1::Machine { unsaved: Some(Default::default()), ..machine(MachineState::Idle) };
+    let with_unsaved_data =
+        v1::Machine { unsaved: Some(Default::default()), ..machine(MachineState::Idle) };
     let kind = v1::ProviderErrorKind::Invalid.into();
     let retrying = Some(v1::ProviderError { kind, message: "credentials expired".into() });
-    let refused = v1::Machine { retrying, ..machine(MachineState::Deleting) };
+    let deletion_refused = v1::Machine { retrying, ..machine(MachineState::Deleting) };
+    // The machine, whether its provider is connected, the outlook, and a part of the fix.
     let cases = [
-        (refused, true, Outlook::Doubtful, "fix the cause"),
-        (kept, true, Outlook::Blocked, "--force"),
+        (deletion_refused, true, Outlook::Doubtful, "fix the cause"),
+        (with_unsaved_data, true, Outlook::Blocked, "--force"),
         (machine(MachineState::Idle), true, Outlook::Doubtful, "yard fileserver ls"),
         (machine(MachineState::Draining), false, Outlook::InProgress, "--force"),
         (machine(MachineState::Deleting), true, Outlook::InProgress, "wait"),
         (machine(MachineState::Deleting), false, Outlook::Doubtful, "--forget"),
     ];
-    for (machine, is_connected, outlook, fix) in cases {
+    for (machine, is_connected, outlook, expected_fix) in cases {
         let survey = Survey::of_pools(&[pool(0, is_connected)], &[machine]);
         assert_eq!(survey.outlook(), Some(outlook), "{survey:?}");
-        assert!(survey.findings()[0].fix.contains(fix), "{survey:?}");
+        assert!(survey.findings()[0].fix.contains(expected_fix), "{survey:?}");
     }
-    assert_eq!(Survey::of_pools(&[pool(0, false)], &[]).outlook(), None);
-    assert_eq!(Survey::of_pools(&[pool(2, true)], &[]).outlook(), Some(Outlook::Blocked));
+    let stopped_pool = pool(0, false);
+    assert_eq!(Survey::of_pools(&[stopped_pool], &[]).outlook(), None);
+    let pool_that_can_order = pool(2, true);
+    assert_eq!(Survey::of_pools(&[pool_that_can_order], &[]).outlook(), Some(Outlook::Blocked));
 }
 
 #[test]
 fn a_report_has_each_vm_once_and_the_lists_that_failed() {
-    let mut survey = Survey::of_pools(&[pool(0, true)], &[machine(MachineState::Deleting)]);
-    let vm = |name: &str, unknown| v1::Vm { name: name.into(), unknown, ..Default::default() };
+    let is_connected = true;
+    let mut survey = Survey::of_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
+    let vm = |name: &str| v1::Vm { name: name.into(), ..Default::default() };
     let list = v1::ProviderVms {
         provider: "cloud".into(),
-        vms: vec![vm("gpu-1", false), vm("gpu-2", true)],
+        vms: vec![vm("gpu-1"), v1::Vm { unknown: true, ..vm("gpu-2") }],
         error: "throttled".into(),
     };
     survey.add_listed(&[list], |_| true);
