@@ -1,4 +1,5 @@
-//! The settings of a job, other than its toolkit.
+//! Translates the settings of a Batch AI job into job fields. The toolkit's settings are left to
+//! `toolkit`.
 
 use super::cluster::Facts;
 use super::source::Field;
@@ -11,52 +12,58 @@ use yard_common::spec::confidential::is_confidential;
 use yard_common::spec::time::DurationMs;
 use yard_present::text::quoted;
 
-/// An output needs an absolute path, so its volume is also mounted below this one.
+/// An output needs an absolute path, so its volume is also mounted below this directory.
 const OUTPUT_ROOT: &str = "/mnt/outputs";
 
+/// Adds the job's fields to `import`, with the commands and notes that they need.
 pub(super) fn translate(
     job: &Field<'_>,
     pool: Option<&str>,
-    facts: &Facts,
-    out: &mut Import,
+    cluster: &Facts,
+    import: &mut Import,
 ) -> Result<(), String> {
-    out.set("name", job.get("name").text().map(|it| name(&it)));
-    out.set("experiment", job.get("experimentName").text().map(|it| name(&it)));
-    out.set("pool", pool);
-    let priority =
-        job.get("schedulingPriority").choice(&["low", "normal", "high"].map(|it| (it, it)))?;
-    out.set("priority", priority.map(String::from).or_else(|| job.get("priority").text()));
-    let limit = job.get("constraints.maxWallClockTime");
-    let seconds = limit.text().map(|it| {
-        seconds(&it)
-            .ok_or_else(|| limit.invalid("a duration of at most 400d, such as PT2H or 1.12:00:00"))
+    import.set("name", job.get("name").text().map(|text| name(&text)));
+    import.set("experiment", job.get("experimentName").text().map(|text| name(&text)));
+    import.set("pool", pool);
+    let priority = job
+        .get("schedulingPriority")
+        .choice(&["low", "normal", "high"].map(|level| (level, level)))?;
+    import.set("priority", priority.map(String::from).or_else(|| job.get("priority").text()));
+    let time_limit = job.get("constraints.maxWallClockTime");
+    let time_limit_s = time_limit.text().map(|text| {
+        seconds(&text).ok_or_else(|| {
+            time_limit.invalid("a duration of at most 400d, such as PT2H or 1.12:00:00")
+        })
     });
-    out.set("time_limit", seconds.transpose()?.map(|it| format!("{it}s")));
-    // Shell lines for what a job file cannot express.
+    import.set("time_limit", time_limit_s.transpose()?.map(|limit_s| format!("{limit_s}s")));
+    // Shell statements that precede each command, for settings that a job file cannot express.
     let mut prelude = String::new();
     if job.get("containerSettings").exists() {
-        image(job, out)?;
+        image(job, import)?;
     } else {
         // The directory of the submission does not exist on a VM.
-        out.set("workdir", "/");
+        import.set("workdir", "/");
         prelude += "cd \"$AZ_BATCHAI_JOB_TEMP\"; ";
     }
-    let mounts = volumes::translate(&job.get("mountVolumes"), out)?;
-    prelude += &directories(job, facts, &mounts, out)?;
-    prelude += &variables(job, out)?;
-    out.set(
+    let mounts = volumes::translate(&job.get("mountVolumes"), import)?;
+    prelude += &directories(job, cluster, &mounts, import)?;
+    prelude += &variables(job, import)?;
+    import.set(
         "prepare",
-        job.get("jobPreparation.commandLine").text().map(|it| format!("{prelude}{it}")),
+        job.get("jobPreparation.commandLine").text().map(|command| format!("{prelude}{command}")),
     );
-    toolkit::translate(job, &prelude, facts.gpus, out)?;
-    out.skip(
+    toolkit::translate(job, &prelude, cluster.gpus, import)?;
+    import.skip(
         &job.get("stdOutErrPathPrefix"),
         "logs are not written there; read them with `yard logs`",
     );
-    if facts.mounts.is_empty()
-        && out.fields.iter().any(|(_, it)| it.to_string().contains("AZ_BATCHAI_MOUNT_ROOT"))
+    if cluster.mounts.is_empty()
+        && import
+            .fields
+            .iter()
+            .any(|(_, value)| value.to_string().contains("AZ_BATCHAI_MOUNT_ROOT"))
     {
-        out.notes.push(
+        import.notes.push(
             "$AZ_BATCHAI_MOUNT_ROOT: the job uses the cluster's volumes; add their cluster.json"
                 .into(),
         );
@@ -64,63 +71,74 @@ pub(super) fn translate(
     Ok(())
 }
 
-fn image(job: &Field<'_>, out: &mut Import) -> Result<(), String> {
+fn image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {
     let registry = job.get("containerSettings.imageSourceRegistry");
     let mut reference = registry.get("image").required()?;
-    let host_of = |it: &str| {
-        it.split_once('/').map(|it| it.0.to_string()).filter(|it| it.contains(['.', ':']))
+    let host_of = |reference: &str| {
+        let (first_component, _) = reference.split_once('/')?;
+        first_component.contains(['.', ':']).then(|| first_component.to_string())
     };
     if let Some(server) = registry.get("serverUrl").text().filter(|_| host_of(&reference).is_none())
     {
-        let host = server.rsplit("://").next().and_then(|it| it.split('/').next());
+        let host = server.rsplit("://").next().and_then(|address| address.split('/').next());
         reference = format!("{}/{reference}", host.unwrap_or_default());
     }
     let host = host_of(&reference).unwrap_or("docker.io".into());
     let login = registry
         .get("credentials")
         .take()
-        .then(|| out.secret(&host, "USER:PASSWORD of the registry"));
-    let shm = job.get("containerSettings.shmSize");
-    let size = shm
+        .then(|| import.secret(&host, "USER:PASSWORD of the registry"));
+    let shm_field = job.get("containerSettings.shmSize");
+    let shm_size = shm_field
         .text()
-        .map(|it| docker_size(&it).ok_or_else(|| shm.invalid("a size such as 16g")))
+        .map(|text| docker_size(&text).ok_or_else(|| shm_field.invalid("a size such as 16g")))
         .transpose()?;
     let prepare = job.get("jobPreparation.commandLine");
-    if prepare.text().is_some_and(|it| it.contains("apt ") || it.contains("apt-get ")) {
-        out.note(
+    if prepare
+        .text()
+        .is_some_and(|command| command.contains("apt ") || command.contains("apt-get "))
+    {
+        import.note(
             &prepare,
             "apt cannot switch users in a container; install these packages in the image",
         );
     }
     // Batch AI ran containers as root, which preparation commands rely on.
-    out.set("image", json!({"ref": reference, "login": login, "shm_size": size, "root": true}));
+    import.set(
+        "image",
+        json!({"ref": reference, "login": login, "shm_size": shm_size, "root": true}),
+    );
     Ok(())
 }
 
-/// Sets `inputs`, `outputs` and `mounts`, and returns the lines that they need before a command.
+/// Sets `inputs`, `outputs` and `mounts`, and returns the shell statements that they need before a
+/// command.
 fn directories(
     job: &Field<'_>,
-    facts: &Facts,
+    cluster: &Facts,
     mounts: &[volumes::Mount],
-    out: &mut Import,
+    import: &mut Import,
 ) -> Result<String, String> {
     let mut prelude = String::new();
-    let mut points: BTreeMap<_, _> =
-        mounts.iter().map(|it| (it.path.clone(), &it.volume)).collect();
-    for (list, key, field, kind) in [
+    let mut volumes_by_path: BTreeMap<_, _> =
+        mounts.iter().map(|mount| (mount.path.clone(), &mount.volume)).collect();
+    for (list_key, path_key, job_field, kind) in [
         ("inputDirectories", "path", "inputs", "INPUT"),
         ("outputDirectories", "pathPrefix", "outputs", "OUTPUT"),
     ] {
-        let mut all = Map::new();
-        for entry in job.get(list).items() {
+        let mut entries = Map::new();
+        for entry in job.get(list_key).items() {
             let id = entry.get("id").required()?;
-            let text = entry.get(key).required()?;
+            let path_text = entry.get(path_key).required()?;
             let variable = format!("AZ_BATCHAI_{kind}_{id}");
-            let value = match (path(&text, facts, mounts), kind) {
+            let value = match (path(&path_text, cluster, mounts), kind) {
                 (Some(path), "INPUT") => json!({"path": path}),
                 (Some(path), _) => {
-                    for mount in mounts.iter().filter(|it| Path::new(&path).starts_with(&it.path)) {
-                        points.insert(format!("{OUTPUT_ROOT}/{}", mount.path), &mount.volume);
+                    for mount in
+                        mounts.iter().filter(|mount| Path::new(&path).starts_with(&mount.path))
+                    {
+                        volumes_by_path
+                            .insert(format!("{OUTPUT_ROOT}/{}", mount.path), &mount.volume);
                     }
                     let path = Path::new(OUTPUT_ROOT).join(path);
                     match entry.get("pathSuffix").text() {
@@ -129,90 +147,102 @@ fn directories(
                     }
                 }
                 (None, "INPUT") => {
-                    prelude += &export(&variable, &text);
+                    prelude += &export(&variable, &path_text);
                     continue;
                 }
                 (None, _) => {
                     entry.get("pathSuffix").take();
-                    out.note(
+                    import.note(
                         &entry,
                         &format!(
-                            "{text} is on no known volume, so get this output with `yard files get`"
+                            "{path_text} is on no known volume, so get this output with \
+                             `yard files get`"
                         ),
                     );
                     json!({})
                 }
             };
+            // Trainyard sets the variable with the id in upper case, while Batch AI kept the id's
+            // case.
             if variable != variable.to_uppercase() {
                 prelude += &export(&variable, &format!("${}", variable.to_uppercase()));
             }
-            if all.insert(id.to_lowercase(), value).is_some() {
+            if entries.insert(id.to_lowercase(), value).is_some() {
                 return Err(entry.get("id").invalid("an id that no other directory has"));
             }
         }
-        out.set(field, all);
+        import.set(job_field, entries);
     }
-    out.set(
+    import.set(
         "mounts",
-        Value::from_iter(points.iter().map(|(path, name)| json!({"name": name, "path": path}))),
+        Value::from_iter(
+            volumes_by_path.iter().map(|(path, name)| json!({"name": name, "path": path})),
+        ),
     );
     Ok(prelude)
 }
 
-/// A path without variables; none: it is neither on one of the volumes nor a plain absolute path.
-fn path(text: &str, facts: &Facts, mounts: &[volumes::Mount]) -> Option<String> {
+/// Resolves the mount root variable at the start of a path. The result is relative for a volume of
+/// the job, and absolute otherwise. `None` if the path is neither on a known volume nor a plain
+/// absolute path.
+fn path(text: &str, cluster: &Facts, mounts: &[volumes::Mount]) -> Option<String> {
     let (root, rest) =
-        text.trim_end_matches('/').split_once('/').filter(|it| !it.1.contains('$'))?;
-    let is_on = |mount: &String| Path::new(rest).starts_with(mount);
+        text.trim_end_matches('/').split_once('/').filter(|(_, rest)| !rest.contains('$'))?;
+    let is_below = |mount_path: &String| Path::new(rest).starts_with(mount_path);
     match root.trim_matches(['$', '{', '}']) {
         "" => Some(text.into()),
-        "AZ_BATCHAI_JOB_MOUNT_ROOT" if mounts.iter().any(|it| is_on(&it.path)) => Some(rest.into()),
-        "AZ_BATCHAI_MOUNT_ROOT" if facts.mounts.iter().any(is_on) => {
+        "AZ_BATCHAI_JOB_MOUNT_ROOT" if mounts.iter().any(|mount| is_below(&mount.path)) => {
+            Some(rest.into())
+        }
+        "AZ_BATCHAI_MOUNT_ROOT" if cluster.mounts.iter().any(is_below) => {
             Some(format!("{BATCH_AI_MOUNT_ROOT}/{rest}"))
         }
         _ => None,
     }
 }
 
-/// Sets `env` and `secrets`, and returns the lines for values that refer to other variables.
-fn variables(job: &Field<'_>, out: &mut Import) -> Result<String, String> {
-    let mut expanded = Vec::new();
+/// Sets `env` and `secrets`, and returns the `export` statements for values that refer to other
+/// variables.
+fn variables(job: &Field<'_>, import: &mut Import) -> Result<String, String> {
+    let mut to_export = Vec::new();
     let mut env = Map::new();
     let mut secrets = Map::new();
     for entry in job.get("environmentVariables").items() {
         let name = entry.get("name").required()?;
         let value = entry.get("value").text().unwrap_or_default();
-        let is_variable =
+        let starts_with_variable =
             |rest: &str| rest.starts_with(|c: char| c.is_ascii_uppercase() || c == '{');
         if is_confidential(&name) {
-            let secret = out.secret(&name, "the value of this secret variable");
-            out.note(&entry, &format!("{name} looks like a credential, so it is now a secret"));
+            let secret = import.secret(&name, "the value of this secret variable");
+            import.note(&entry, &format!("{name} looks like a credential, so it is now a secret"));
             secrets.insert(name, json!({"secret": secret, "as": "env"}));
-        } else if value.contains('$') && value.split('$').skip(1).all(is_variable) {
-            out.note(&entry, &format!("the shell expands the variables in {name}"));
-            expanded.push((name, value));
+        } else if value.contains('$') && value.split('$').skip(1).all(starts_with_variable) {
+            import.note(&entry, &format!("the shell expands the variables in {name}"));
+            to_export.push((name, value));
         } else {
             if value.contains('$') {
-                out.note(&entry, &format!("the $ in {name} is taken literally"));
+                import.note(&entry, &format!("the $ in {name} is taken literally"));
             }
             env.insert(name, value.into());
         }
     }
-    for entry in job.get("secrets").items().iter().filter(|it| it.take()) {
+    for entry in job.get("secrets").items().iter().filter(|entry| entry.take()) {
         let name = entry.get("name").required()?;
-        let secret = out.secret(&name, "the value of this secret variable");
+        let secret = import.secret(&name, "the value of this secret variable");
         secrets.insert(name, json!({"secret": secret, "as": "env"}));
     }
-    out.set("env", env);
-    out.set("secrets", secrets);
+    import.set("env", env);
+    import.set("secrets", secrets);
     let mut prelude = String::new();
-    while !expanded.is_empty() {
-        // A variable follows those that it uses.
+    while !to_export.is_empty() {
+        // Export a variable only after the variables that its value refers to.
         let is_ready = |(name, value): &(String, String)| {
             let mut words = value.split(|c: char| !c.is_alphanumeric() && c != '_');
-            words.all(|word| word == name || expanded.iter().all(|it| it.0 != word))
+            words.all(|word| {
+                word == name || to_export.iter().all(|(pending_name, _)| pending_name != word)
+            })
         };
-        let (name, value) = expanded.remove(expanded.iter().position(is_ready).unwrap_or(0));
+        let (name, value) = to_export.remove(to_export.iter().position(is_ready).unwrap_or(0));
         prelude += &export(&name, &value);
     }
     Ok(prelude)
@@ -222,7 +252,8 @@ fn export(name: &str, value: &str) -> String {
     format!("export {}={}; ", quoted(name), expanding(value))
 }
 
-/// Docker's units are binary, however they are written.
+/// Converts a Docker size such as `16g` to a job file's `16GiB`. Docker's units are binary, however
+/// they are written.
 fn docker_size(text: &str) -> Option<String> {
     let text = text.to_uppercase();
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
@@ -234,9 +265,10 @@ fn docker_size(text: &str) -> Option<String> {
     }
 }
 
-/// Reads `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
+/// Parses a duration: `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
 pub(super) fn seconds(text: &str) -> Option<u64> {
-    // A job file has no `.` after the days, and limits each field. ISO 8601 has neither problem.
+    // The job file's parser accepts no `.` after the days, and limits each field of `HH:MM:SS`. So
+    // the last two formats are converted to ISO 8601, for which it has neither restriction.
     let has_no_fraction = text.rfind('.') < text.find(':');
     let fields: Vec<&str> =
         text.split([':', '.', ' ']).filter(|field| !field.starts_with("day")).collect();

@@ -1,11 +1,11 @@
-//! Translates the job and cluster files of Azure Batch AI. It does no I/O.
+//! Translates the job and cluster files of Azure Batch AI. The module does no I/O.
 //!
 //! - `source`: the input, and which of its settings were used
 //! - `job`, `toolkit`: the job file, and its command
 //! - `cluster`, `volumes`: the commands that create the pool and the volumes
 //!
-//! **Invariants.** Every setting is translated or named in a note. Fields for credentials never
-//! appear in the result.
+//! **Invariants.** Every setting is either translated or named in a note. The values of credential
+//! fields never appear in the result.
 
 mod cluster;
 mod job;
@@ -29,9 +29,9 @@ use yard_present::text;
 pub struct Import {
     /// The fields of the job file, in the order in which they are printed.
     fields: Vec<(&'static str, Value)>,
-    /// Shell commands that create what the job needs.
+    /// Shell commands that create the pool, volumes and secrets that the job needs.
     pub commands: Vec<String>,
-    /// The settings that have no equivalent, or that need attention.
+    /// Notes about settings that have no equivalent, or that need attention.
     pub notes: Vec<String>,
 }
 
@@ -57,35 +57,38 @@ pub fn import(job: Value, cluster: Option<Value>, provider: &str) -> Result<Impo
     }
     let job = Source::new(job);
     let cluster = cluster.map(Source::new);
-    let mut out = Import::default();
+    let mut result = Import::default();
     let job = job.root();
     let cluster = cluster.as_ref().map(Source::root);
     if job.get("vmSize").exists() {
         return Err("the first file describes a cluster; name the job file first".into());
     }
-    let named = job.get("cluster.id").text().map(|id| last_segment(&id).to_string());
-    let own = cluster
-        .as_ref()
-        .map(|it| it.get("name").text().or(named.clone()).unwrap_or("batchai".into()));
-    let pool = own.or(named).map(|it| name(&it));
-    let mut facts = cluster::Facts::default();
+    let referenced_cluster_name =
+        job.get("cluster.id").text().map(|id| last_segment(&id).to_string());
+    let cluster_name = cluster.as_ref().map(|cluster| {
+        cluster.get("name").text().or(referenced_cluster_name.clone()).unwrap_or("batchai".into())
+    });
+    let pool = cluster_name.or(referenced_cluster_name).map(|text| name(&text));
+    let mut cluster_properties = cluster::Facts::default();
     if let (Some(cluster), Some(pool)) = (&cluster, &pool) {
-        facts = cluster::translate(cluster, pool, provider, &mut out)?;
+        cluster_properties = cluster::translate(cluster, pool, provider, &mut result)?;
     }
-    job::translate(&job, pool.as_deref(), &facts, &mut out)?;
-    for path in std::iter::once(job).chain(cluster).flat_map(|it| it.unread()) {
-        out.notes.push(format!("{path}: not imported, because it has no equivalent"));
+    job::translate(&job, pool.as_deref(), &cluster_properties, &mut result)?;
+    for path in std::iter::once(job).chain(cluster).flat_map(|file| file.unread()) {
+        result.notes.push(format!("{path}: not imported, because it has no equivalent"));
     }
-    JobSpec::from_yaml(&out.job_file())
-        .map_err(|it| format!("the translated job is invalid: {it}"))?;
-    Ok(out)
+    JobSpec::from_yaml(&result.job_file())
+        .map_err(|error| format!("the translated job is invalid: {error}"))?;
+    Ok(result)
 }
 
 impl Import {
-    /// Adds a field, unless it is null or empty.
+    /// Adds a field to the job file, without its null members. A null or empty field is omitted.
     fn set(&mut self, key: &'static str, value: impl Into<Value>) {
         let mut value = value.into();
-        value.as_object_mut().into_iter().for_each(|it| it.retain(|_, value| !value.is_null()));
+        if let Some(object) = value.as_object_mut() {
+            object.retain(|_, member| !member.is_null());
+        }
         if ![Value::Null, json!({}), json!([])].contains(&value) {
             self.fields.push((key, value));
         }
@@ -101,17 +104,17 @@ impl Import {
         self.notes.push(format!("{}: {text}", field.path));
     }
 
-    /// Adds a note if a setting that has no equivalent is present.
+    /// For a setting that has no equivalent: marks it as read, and adds a note if it is present.
     fn skip(&mut self, field: &Field<'_>, text: &str) {
         if field.take() {
             self.note(field, text);
         }
     }
 
-    /// Adds the command that asks for a secret, and returns the secret's name.
-    fn secret(&mut self, stem: &str, what: &str) -> String {
+    /// Adds the command that prompts for a secret, and returns the secret's name.
+    fn secret(&mut self, stem: &str, description: &str) -> String {
         let secret = name(stem);
-        self.command(format!("yard secret set {secret}  # {what}"));
+        self.command(format!("yard secret set {secret}  # {description}"));
         secret
     }
 
@@ -128,15 +131,15 @@ impl Import {
             file.extend(
                 entries
                     .iter()
-                    .flat_map(|it| it.lines())
-                    .map(|it| format!("#   {}\n", text::harmless(it))),
+                    .flat_map(|entry| entry.lines())
+                    .map(|line| format!("#   {}\n", text::harmless(line))),
             );
         }
         file.extend(self.fields.iter().map(|(key, value)| yaml(&json!({*key: value}))));
         file
     }
 
-    /// The output of `yard import batchai`.
+    /// The result of `yard import batchai`, as text and JSON.
     #[must_use]
     pub fn item(&self) -> Item {
         let job = Value::from_iter(self.fields.iter().cloned());
@@ -154,11 +157,11 @@ impl Import {
     }
 }
 
-/// A valid name that resembles the text.
+/// Converts a text to a valid name for a job, pool, volume or secret.
 fn name(text: &str) -> String {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     let name = words.collect::<Vec<_>>().join("-").to_lowercase();
-    // Long names differ at their end.
+    // Truncate from the start, since long names tend to differ only at their end.
     name[name.len().saturating_sub(yard_common::limits::NAME_BYTES_MAX)..]
         .trim_start_matches('-')
         .into()
@@ -168,7 +171,8 @@ fn last_segment(path: &str) -> &str {
     path.trim_end_matches('/').rsplit('/').next().unwrap_or(path)
 }
 
-/// A shell word in which variables are expanded, as Batch AI did in paths and values.
+/// Quotes a text as one shell word in which variables are still expanded, as Batch AI did in paths
+/// and values. Command substitution is escaped.
 fn expanding(text: &str) -> String {
     let escaped =
         text.replace('\\', "\\\\").replace('"', "\\\"").replace('`', "\\`").replace("$(", "\\$(");

@@ -1,4 +1,4 @@
-//! A Batch AI file that remembers which settings were read, so that none is dropped silently.
+//! A parsed Batch AI file that records which settings were read, so that none is dropped silently.
 
 use serde_json::Value;
 use std::cell::RefCell;
@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 pub(super) struct Source {
     value: Value,
+    /// The paths of the fields that were read.
     read: RefCell<BTreeSet<String>>,
 }
 
@@ -14,17 +15,19 @@ pub(super) struct Source {
 pub(super) struct Field<'a> {
     source: &'a Source,
     value: &'a Value,
+    /// The field's path in messages, such as `mountVolumes.fileServers[0]`.
     pub(super) path: String,
 }
 
 impl Source {
-    /// Accepts a request, whose settings are below `properties`, and the output of `az ... show`.
+    /// Accepts both the body of a REST request, whose settings are below `properties`, and the
+    /// output of `az ... show`.
     pub(super) fn new(mut value: Value) -> Source {
-        if let Value::Object(all) = &mut value {
-            if let Some(Value::Object(properties)) = all.remove("properties") {
-                all.extend(properties);
+        if let Value::Object(object) = &mut value {
+            if let Some(Value::Object(properties)) = object.remove("properties") {
+                object.extend(properties);
             }
-            all.retain(|key, _| !["$schema", "id", "type", "apiVersion"].contains(&&**key));
+            object.retain(|key, _| !["$schema", "id", "type", "apiVersion"].contains(&&**key));
         }
         Source { value, read: RefCell::default() }
     }
@@ -38,13 +41,9 @@ impl<'a> Field<'a> {
     /// A field by its dotted path. Azure ignores case, and its Python SDK writes snake_case.
     pub(super) fn get(&self, path: &str) -> Field<'a> {
         path.split('.').fold(self.clone(), |field, name| {
-            let found = field
-                .value
-                .as_object()
-                .into_iter()
-                .flatten()
-                .find(|(key, _)| key.replace('_', "").eq_ignore_ascii_case(name));
-            found.map_or(field.child(name, &Value::Null), |(key, value)| field.child(key, value))
+            let mut members = field.value.as_object().into_iter().flatten();
+            let member = members.find(|(key, _)| key.replace('_', "").eq_ignore_ascii_case(name));
+            member.map_or(field.child(name, &Value::Null), |(key, value)| field.child(key, value))
         })
     }
 
@@ -55,20 +54,21 @@ impl<'a> Field<'a> {
 
     pub(super) fn items(&self) -> Vec<Field<'a>> {
         let items = self.value.as_array().into_iter().flatten().enumerate();
-        items.map(|(at, value)| self.child(&format!("[{at}]"), value)).collect()
+        items.map(|(index, value)| self.child(&format!("[{index}]"), value)).collect()
     }
 
     pub(super) fn exists(&self) -> bool {
         !self.value.is_null()
     }
 
-    /// Marks it and everything below it as read. Returns whether it exists.
+    /// Marks the field and everything below it as read. Returns whether the field exists.
     pub(super) fn take(&self) -> bool {
         self.source.read.borrow_mut().insert(self.path.clone());
         self.exists()
     }
 
-    /// Its text, unless that is empty.
+    /// Reads a string, number or boolean as text. `None` if the field is absent, empty or of
+    /// another type.
     pub(super) fn text(&self) -> Option<String> {
         let text = match self.value {
             Value::String(text) => text.clone(),
@@ -82,26 +82,32 @@ impl<'a> Field<'a> {
         self.text().ok_or_else(|| format!("{} is required", self.path))
     }
 
+    /// Reads a number of at least `min`, or returns `default` if the field is absent.
     pub(super) fn count(&self, min: u32, default: u32) -> Result<u32, String> {
-        let parse = |text: String| text.parse().ok().filter(|it| (min..=100_000).contains(it));
+        let parse =
+            |text: String| text.parse().ok().filter(|count| (min..=100_000).contains(count));
         self.text()
             .map_or(Some(default), parse)
             .ok_or_else(|| self.invalid(&format!("a number from {min} to 100000")))
     }
 
-    /// What an enum's value stands for.
+    /// Reads an enum, and returns its translation. `choices` pairs each valid value with its
+    /// translation.
     pub(super) fn choice(
         &self,
-        all: &[(&str, &'static str)],
+        choices: &[(&str, &'static str)],
     ) -> Result<Option<&'static str>, String> {
         let Some(text) = self.text() else { return Ok(None) };
-        let found =
-            all.iter().find(|(name, _)| name.eq_ignore_ascii_case(&text)).map(|it| Some(it.1));
-        found.ok_or_else(|| {
-            self.invalid(&all.iter().map(|it| it.0).collect::<Vec<_>>().join(" or "))
-        })
+        match choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(&text)) {
+            Some(&(_, translation)) => Ok(Some(translation)),
+            None => {
+                let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+                Err(self.invalid(&names.join(" or ")))
+            }
+        }
     }
 
+    /// The error message for a field whose value is not the `expected` one.
     pub(super) fn invalid(&self, expected: &str) -> String {
         format!("{} is {}; write {expected}", self.path, self.value)
     }
@@ -110,8 +116,8 @@ impl<'a> Field<'a> {
     pub(super) fn unread(&self) -> Vec<String> {
         match self.value {
             _ if !self.exists() || self.source.read.borrow().contains(&self.path) => Vec::new(),
-            Value::Object(all) => {
-                all.iter().flat_map(|(key, value)| self.child(key, value).unread()).collect()
+            Value::Object(object) => {
+                object.iter().flat_map(|(key, value)| self.child(key, value).unread()).collect()
             }
             Value::Array(_) => self.items().iter().flat_map(Field::unread).collect(),
             _ => vec![self.path.clone()],

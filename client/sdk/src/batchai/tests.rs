@@ -1,13 +1,15 @@
 use super::*;
 
+/// A two-node Batch AI job that runs a Python script with the given toolkit.
 fn script(toolkit: &str, mut settings: Value) -> Value {
     settings["pythonScriptFilePath"] = "$AZ_BATCHAI_INPUT_CODE/my train.py".into();
     let container = json!({"imageSourceRegistry": {"image": "a/b:C"}});
     json!({"nodeCount": 2, toolkit: settings, "containerSettings": container})
 }
 
-fn translated(job: Value, size: &str) -> Value {
-    import(job, Some(json!({"vmSize": size})), "azure").unwrap().item().to_json()["job"].take()
+/// The job fields that result from importing `job` with a cluster of this VM size.
+fn translated(job: Value, vm_size: &str) -> Value {
+    import(job, Some(json!({"vmSize": vm_size})), "azure").unwrap().item().to_json()["job"].take()
 }
 
 #[test]
@@ -21,21 +23,17 @@ fn processes_are_spread_over_the_nodes_and_get_all_gpus() {
         assert_eq!([&job["nodes"], &job["ranks_per_node"], &job["resources"]["gpus"]], [2, 4, 4]);
         assert_eq!(job["command"], "python \"$AZ_BATCHAI_INPUT_CODE/my train.py\" -g");
     }
-    let odd = import(script("cntkSettings", json!({"processCount": 3})), None, "azure").unwrap();
-    assert!(odd.notes.iter().any(|it| it.contains("uses 1 of 2 nodes")));
+    let uneven = import(script("cntkSettings", json!({"processCount": 3})), None, "azure").unwrap();
+    assert!(uneven.notes.iter().any(|note| note.contains("uses 1 of 2 nodes")));
 }
 
 #[test]
 fn the_master_of_tensorflow_is_one_of_its_workers() {
     let settings = json!({"masterCommandLineArgs": "m", "parameterServerCommandLineArgs": "p"});
     let job = translated(script("tensorFlowSettings", settings), "Standard_NC6");
-    let roles = job["roles"].as_array().unwrap().iter().map(|it| {
-        json!([
-            it["name"],
-            it["nodes"],
-            it["resources"]["gpus"],
-            it["command"].as_str().unwrap().rsplit(' ').next()
-        ])
+    let roles = job["roles"].as_array().unwrap().iter().map(|role| {
+        let last_argument = role["command"].as_str().unwrap().rsplit(' ').next();
+        json!([role["name"], role["nodes"], role["resources"]["gpus"], last_argument])
     });
     assert_eq!(
         Value::from_iter(roles),
@@ -94,15 +92,17 @@ fn durations_have_three_formats() {
 #[test]
 fn variables_keep_their_meaning_and_read_only_mounts_stay_so() {
     let variables = [("A", "$B/y"), ("B", "${HOME}"), ("P", "pa$$w"), ("STORAGE_KEY", "HIDDEN")];
+    let variables = variables.map(|(name, value)| json!({"name": name, "value": value}));
     let blob = json!({"container_name": "c", "relative_mount_path": "c", "mount_options": "-o ro"});
     let job = json!({
         "custom_toolkit_settings": {"command_line": "true"},
-        "environment_variables": variables.map(|it| json!({"name": it.0, "value": it.1})),
+        "environment_variables": variables,
         "mount_volumes": {"azure_blob_file_systems": [blob]},
     });
-    let found = import(job, None, "azure").unwrap().item().to_json();
-    assert_eq!(found["job"]["env"], json!({"P": "pa$$w"}));
-    let command = found["job"]["command"].as_str().unwrap();
+    let imported = import(job, None, "azure").unwrap().item().to_json();
+    assert_eq!(imported["job"]["env"], json!({"P": "pa$$w"}));
+    let command = imported["job"]["command"].as_str().unwrap();
     assert!(command.ends_with(r#"export B="${HOME}"; export A="$B/y"; true"#), "{command}");
-    assert!(found["commands"][1].as_str().unwrap().contains("--read-only"));
+    let mount_command = imported["commands"][1].as_str().unwrap();
+    assert!(mount_command.contains("--read-only"));
 }

@@ -1,10 +1,11 @@
-//! A toolkit's settings become a launcher, a number of ranks, and a command.
+//! Translates the settings of a Batch AI toolkit, such as PyTorch or CNTK, into a launcher, a
+//! number of ranks and a command.
 
 use super::source::Field;
 use super::{Import, expanding};
 use serde_json::{Value, json};
 
-/// Each toolkit with its launcher.
+/// The key of each toolkit's settings, with the launcher that replaces it.
 const TOOLKITS: [(&str, &str); 9] = [
     ("pyTorchSettings", "torch"),
     ("tensorFlowSettings", "tensorflow"),
@@ -17,114 +18,140 @@ const TOOLKITS: [(&str, &str); 9] = [
     ("customToolkitSettings", "custom"),
 ];
 
-/// `prelude` precedes each command. `gpus`: those of a node, if they are known.
+/// Adds the fields for the job's toolkit to `import`. The shell statements in `prelude` precede
+/// each command. `gpus_per_node` is `None` if it is not known.
 pub(super) fn translate(
     job: &Field<'_>,
     prelude: &str,
-    gpus: Option<u32>,
-    out: &mut Import,
+    gpus_per_node: Option<u32>,
+    import: &mut Import,
 ) -> Result<(), String> {
-    let mut found = TOOLKITS.iter().filter(|(key, _)| job.get(key).exists());
-    let (Some(&(key, launch)), None) = (found.next(), found.next()) else {
-        return Err(format!("the job needs exactly one of {}", TOOLKITS.map(|it| it.0).join(", ")));
+    let mut present_toolkits = TOOLKITS.iter().filter(|(key, _)| job.get(key).exists());
+    let (Some(&(key, launcher)), None) = (present_toolkits.next(), present_toolkits.next()) else {
+        return Err(format!(
+            "the job needs exactly one of {}",
+            TOOLKITS.map(|(key, _)| key).join(", ")
+        ));
     };
     let toolkit = job.get(key);
     let nodes = job.get("nodeCount").count(1, 1)?;
-    let program = program(&toolkit, launch)?;
-    let command = |args: &[&str]| {
-        let args = args.iter().find_map(|key| toolkit.get(key).text()).unwrap_or_default();
+    let program = program(&toolkit, launcher)?;
+    // The arguments are taken from the first of these keys that is set.
+    let build_command = |argument_keys: &[&str]| {
+        let args = argument_keys.iter().find_map(|key| toolkit.get(key).text()).unwrap_or_default();
         format!("{prelude}{program} {args}").trim_end().to_string()
     };
-    out.set("launch", launch);
-    if gpus.is_none() {
-        out.notes.push(
+    import.set("launch", launcher);
+    if gpus_per_node.is_none() {
+        import.notes.push(
             "resources.gpus: the VMs' GPUs are not known, so each process requests one".into(),
         );
     }
-    let count = toolkit.get(if launch == "tensorflow" { "workerCount" } else { "processCount" });
-    let processes =
-        if matches!(launch, "custom" | "caffe2") { nodes } else { count.count(1, nodes)? };
-    if launch == "tensorflow" {
-        let servers = toolkit.get("parameterServerCount").count(0, u32::from(processes > 1))?;
-        if processes + servers > 1 {
-            out.set("roles", roles(nodes, processes, servers, gpus, &command));
-            out.note(&toolkit, "the roles share nodes; fit their nodes and resources to your VMs");
+    let count_field =
+        toolkit.get(if launcher == "tensorflow" { "workerCount" } else { "processCount" });
+    let processes = if matches!(launcher, "custom" | "caffe2") {
+        nodes
+    } else {
+        count_field.count(1, nodes)?
+    };
+    if launcher == "tensorflow" {
+        let parameter_servers =
+            toolkit.get("parameterServerCount").count(0, u32::from(processes > 1))?;
+        if processes + parameter_servers > 1 {
+            import.set(
+                "roles",
+                roles(nodes, processes, parameter_servers, gpus_per_node, &build_command),
+            );
+            import
+                .note(&toolkit, "the roles share nodes; fit their nodes and resources to your VMs");
             return Ok(());
         }
     }
-    let used = largest_divisor(processes, nodes);
-    if used < nodes {
-        out.note(
-            &count,
-            &format!("all nodes run equally many ranks, so the job uses {used} of {nodes} nodes"),
+    let used_nodes = largest_divisor(processes, nodes);
+    if used_nodes < nodes {
+        import.note(
+            &count_field,
+            &format!(
+                "all nodes run equally many ranks, so the job uses {used_nodes} of {nodes} nodes"
+            ),
         );
     }
-    out.set("nodes", used);
-    out.set("ranks_per_node", (launch != "custom").then_some(processes / used));
-    out.set("exclusive", true);
-    out.set("resources", json!({"gpus": gpus.unwrap_or(processes / used)}));
-    if launch == "torch" {
+    import.set("nodes", used_nodes);
+    import.set("ranks_per_node", (launcher != "custom").then_some(processes / used_nodes));
+    import.set("exclusive", true);
+    import.set("resources", json!({"gpus": gpus_per_node.unwrap_or(processes / used_nodes)}));
+    if launcher == "torch" {
         let backend = toolkit
             .get("communicationBackend")
-            .choice(&["gloo", "nccl", "mpi", "tcp"].map(|it| (it, it)))?;
-        out.set("launch_options", json!({"backend": backend}));
+            .choice(&["gloo", "nccl", "mpi", "tcp"].map(|name| (name, name)))?;
+        import.set("launch_options", json!({"backend": backend}));
     }
-    out.set("command", command(&["commandLineArgs", "masterCommandLineArgs"]));
+    import.set("command", build_command(&["commandLineArgs", "masterCommandLineArgs"]));
     Ok(())
 }
 
-fn program(toolkit: &Field<'_>, launch: &str) -> Result<String, String> {
-    let (path, has_config) = (
-        |key| toolkit.get(key).required().map(|it| expanding(&it)),
-        toolkit.get("configFilePath").exists(),
-    );
-    // It follows from which path is set.
+/// The toolkit's command without the user's arguments.
+fn program(toolkit: &Field<'_>, launcher: &str) -> Result<String, String> {
+    let quoted_path = |key| toolkit.get(key).required().map(|path| expanding(&path));
+    let has_config = toolkit.get("configFilePath").exists();
+    // The language is implied by which path is set, so this setting needs no note.
     toolkit.get("languageType").take();
-    Ok(match launch {
+    Ok(match launcher {
         "mpi" | "custom" => toolkit.get("commandLine").required()?,
-        "cntk" if has_config => format!("cntk configFile={}", path("configFilePath")?),
-        "caffe" if has_config => format!("caffe train --solver={}", path("configFilePath")?),
+        "cntk" if has_config => format!("cntk configFile={}", quoted_path("configFilePath")?),
+        "caffe" if has_config => format!("caffe train --solver={}", quoted_path("configFilePath")?),
         _ => format!(
             "{} {}",
-            path("pythonInterpreterPath").unwrap_or("python".into()),
-            path("pythonScriptFilePath")?
+            quoted_path("pythonInterpreterPath").unwrap_or("python".into()),
+            quoted_path("pythonScriptFilePath")?
         ),
     })
 }
 
-/// The master is the first of the workers, and the job ends with it.
+/// The roles of a distributed TensorFlow job. The master counts as one of the `workers`, and the
+/// job ends when the master exits.
 fn roles(
     nodes: u32,
     workers: u32,
-    servers: u32,
-    gpus: Option<u32>,
-    command: &dyn Fn(&[&str]) -> String,
+    parameter_servers: u32,
+    gpus_per_node: Option<u32>,
+    build_command: &dyn Fn(&[&str]) -> String,
 ) -> Vec<Value> {
-    let per_node = workers.div_ceil(nodes);
-    let gpus = gpus.map_or(1, |all| (all / per_node).max(all.min(1)));
-    let ranks = largest_divisor(workers - 1, per_node);
-    let all = [
-        ("master", 1, 1, gpus, "masterCommandLineArgs"),
-        ("worker", (workers - 1) / ranks, ranks, gpus, "workerCommandLineArgs"),
-        ("ps", servers, 1, 0, "parameterServerCommandLineArgs"),
+    let workers_per_node = workers.div_ceil(nodes);
+    // The workers of a node divide its GPUs, but each gets at least one if the node has any.
+    let worker_gpus = gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node).max(gpus.min(1)));
+    let worker_ranks = largest_divisor(workers - 1, workers_per_node);
+    // Each role's name, nodes, ranks per node, GPUs per rank, and the key of its arguments.
+    let roles = [
+        ("master", 1, 1, worker_gpus, "masterCommandLineArgs"),
+        (
+            "worker",
+            (workers - 1) / worker_ranks,
+            worker_ranks,
+            worker_gpus,
+            "workerCommandLineArgs",
+        ),
+        ("ps", parameter_servers, 1, 0, "parameterServerCommandLineArgs"),
     ];
-    let roles =
-        all.into_iter().filter(|role| role.1 > 0).map(|(name, nodes, ranks, gpus, args)| {
-            // By default, a role with all GPUs of a node leaves no room for a parameter server.
-            let resources =
-                json!({"gpus": gpus * ranks, "cpus": ranks, "memory": format!("{}GiB", 8 * ranks)});
-            json!({
-                "name": name,
-                "nodes": nodes,
-                "ranks_per_node": ranks,
-                "resources": resources,
-                "decides": name == "master",
-                "command": command(&[args, "masterCommandLineArgs"]),
-            })
-        });
+    let roles = roles.into_iter().filter(|(_, nodes, ..)| *nodes > 0);
+    let roles = roles.map(|(name, nodes, ranks, gpus, arguments_key)| {
+        // CPUs and memory are set explicitly. By default, a role with all GPUs of a node would get
+        // all of those too, and no parameter server would fit next to it.
+        let resources =
+            json!({"gpus": gpus * ranks, "cpus": ranks, "memory": format!("{}GiB", 8 * ranks)});
+        json!({
+            "name": name,
+            "nodes": nodes,
+            "ranks_per_node": ranks,
+            "resources": resources,
+            "decides": name == "master",
+            "command": build_command(&[arguments_key, "masterCommandLineArgs"]),
+        })
+    });
     roles.collect()
 }
 
+/// The largest divisor of `number` that is at most `max`.
 fn largest_divisor(number: u32, max: u32) -> u32 {
-    (1..=max).rfind(|it| number.is_multiple_of(*it)).unwrap_or(1)
+    (1..=max).rfind(|divisor| number.is_multiple_of(*divisor)).unwrap_or(1)
 }
