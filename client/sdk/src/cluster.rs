@@ -17,18 +17,20 @@ use yard_runtime::identity::{Identity, KeyRequest};
 /// How often a connection checks whether its certificate needs renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Which cluster to connect to, and how the SDK calls back. The default uses the current context
-/// and discards notices.
+/// Which cluster to connect to, and the callbacks that the SDK uses. The default uses the current
+/// context and discards notices.
 #[derive(Clone)]
 pub struct ConnectOptions {
     /// The name of the context. By default, the connection uses the [`credential`] in the
     /// environment, or else the context `YARD_CONTEXT`, or else the current one.
     pub context: Option<String>,
-    /// `HOST:PORT,...` in place of the addresses of the context; by default `YARD_ADDR`.
+    /// A list `HOST:PORT,...` that overrides the context's coordinator addresses; by default
+    /// `YARD_ADDR`.
     pub address: Option<String>,
     /// Receives progress, notes and warnings.
     pub on_notice: Arc<dyn Fn(Notice) + Send + Sync>,
-    /// Receives the reason, once per call, when a call has waited a second for a coordinator.
+    /// Called with the reason when a call has waited a second for a coordinator, at most once per
+    /// call.
     pub on_wait: fn(&str),
     /// Supplies the list of jobs that the selector `-` stands for.
     pub job_list: fn() -> Result<String, Error>,
@@ -63,10 +65,11 @@ pub struct Cluster {
     /// The client, with a method for each call of the API.
     pub client: Client,
     pub(crate) options: ConnectOptions,
-    /// Where the list of members is cached. That includes members found through an address
-    /// override: when all coordinators have moved, that is how the context finds them again.
+    /// The directory in which the list of coordinators is cached. The list includes coordinators
+    /// that were found through an address override: when all of them have moved, that is how the
+    /// context finds them again.
     members: Option<PathBuf>,
-    /// The task that renews the certificate. It is aborted when the last clone is dropped.
+    /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
     _renewal: Arc<JoinSet<()>>,
 }
 
@@ -87,12 +90,14 @@ impl Cluster {
         let environment = Environment::of_process();
         let address = options.address.as_deref().or(environment.address.as_deref());
         if options.context.is_none()
-            && let Some(found) = credential::options(address, options.on_wait)?
+            && let Some(client_options) = credential::options(address, options.on_wait)?
         {
-            if let Some(note) = credential::expiry_note(found.identity.peer(), now_wall_ms()) {
+            if let Some(note) =
+                credential::expiry_note(client_options.identity.peer(), now_wall_ms())
+            {
                 (options.on_notice)(Notice::Note(note));
             }
-            let client = Client::connect(&found)?;
+            let client = Client::connect(&client_options)?;
             return Ok(Cluster::with_client(client, options));
         }
         let contexts = Contexts::load(&environment.folder()?)?;
@@ -104,23 +109,25 @@ impl Cluster {
         let identity = context.load_identity()?;
         let client =
             Client::connect(&context.options(identity.clone(), addresses_only, options.on_wait))?;
-        let members = context.identity.parent().map(Path::to_path_buf);
-        let mut login = Login { client: client.clone(), context, identity };
-        if let Err(error) = login.renew_if_due().await {
-            // The old certificate is still valid, or the next call reports that it is not.
+        let cache_dir = context.identity.parent().map(Path::to_path_buf);
+        let mut renewer = Login { client: client.clone(), context, identity };
+        if let Err(error) = renewer.renew_if_due().await {
+            // This is only a note: either the old certificate is still valid, or the next call
+            // reports that it has expired.
             let note = format!("cannot renew the certificate: {}", error.message);
             (options.on_notice)(Notice::Note(note));
         }
-        // A connection may be open for weeks.
+        // A connection may be open for weeks, so keep renewing the certificate in the background.
         let mut renewal = JoinSet::new();
         renewal.spawn(async move {
             loop {
                 tokio::time::sleep(RENEWAL_INTERVAL).await;
-                // It is tried again, and a call that needs the certificate reports the error.
-                let _ = login.renew_if_due().await;
+                // A failed renewal is retried in the next round, and a call reports an expired
+                // certificate.
+                let _ = renewer.renew_if_due().await;
             }
         });
-        Ok(Cluster { client, options, members, _renewal: Arc::new(renewal) })
+        Ok(Cluster { client, options, members: cache_dir, _renewal: Arc::new(renewal) })
     }
 
     /// A connection through a client whose certificate the caller manages.
@@ -140,20 +147,22 @@ impl Cluster {
         }
         let user = self.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
         access::default_workspace(&user.grants).map(String::from).ok_or_else(|| {
-            let (kind, why) = if user.grants.is_empty() {
+            let (kind, reason) = if user.grants.is_empty() {
                 (ErrorKind::Denied, "has no role")
             } else {
                 (ErrorKind::NotFound, "has roles in several workspaces")
             };
-            let message = format!("cannot choose a workspace: user {} {why}", user.name);
+            let message = format!("cannot choose a workspace: user {} {reason}", user.name);
             Error::new(kind, message, access::choose_workspace(&user.grants))
         })
     }
 
-    /// Caches the members that the client has discovered, for the next connection.
+    /// Caches the coordinators that the client has discovered, for the next connection.
     pub fn remember_members(&self) {
-        let (Some(folder), Some(roster)) = (&self.members, self.client.learnt()) else { return };
-        if let Err(error) = members::save(folder, &roster) {
+        let (Some(directory), Some(coordinators)) = (&self.members, self.client.learnt()) else {
+            return;
+        };
+        if let Err(error) = members::save(directory, &coordinators) {
             self.note(format!("cannot cache the coordinator addresses: {}", error.message));
         }
     }
@@ -171,7 +180,7 @@ impl Cluster {
     }
 }
 
-/// The certificate that a user shows.
+/// Renews the user's client certificate.
 struct Login {
     client: Client,
     context: Context,
@@ -179,45 +188,48 @@ struct Login {
 }
 
 impl Login {
-    /// Replaces a certificate that is due by one that another process has saved, or by a new one.
+    /// If the certificate is due for renewal, replaces it: by one that another process has already
+    /// renewed and saved, or else by a new one.
     async fn renew_if_due(&mut self) -> Result<(), Error> {
         let now_ms = now_wall_ms();
-        let is_due = |identity: &Identity| identity.peer().asks(now_ms, 0);
+        let jitter = 0;
+        let is_due = |identity: &Identity| identity.peer().asks(now_ms, jitter);
         if !is_due(&self.identity) || !self.identity.peer().is_renewable() {
             return Ok(());
         }
-        let found = self.context.load_identity().ok().filter(|found| !is_due(found));
-        let next = match (found, self.context.identity.parent()) {
-            (Some(found), _) => found,
-            (None, Some(folder)) => self.renew(folder).await?,
+        let saved = self.context.load_identity().ok().filter(|saved| !is_due(saved));
+        let replacement = match (saved, self.context.identity.parent()) {
+            (Some(saved), _) => saved,
+            (None, Some(directory)) => self.renew(directory).await?,
             (None, None) => return Ok(()),
         };
-        self.client.replace_identity(&next)?;
-        self.identity = next;
+        self.client.replace_identity(&replacement)?;
+        self.identity = replacement;
         Ok(())
     }
 
-    /// Gets a new certificate, for a new key, and puts it in the place of the old one.
-    async fn renew(&self, folder: &Path) -> Result<Identity, Error> {
-        let failed = |error: &dyn std::error::Error| Error::local(error, "");
-        let key = KeyRequest::new().map_err(|error| failed(&error))?;
+    /// Requests a certificate for a new key, and saves both in `directory` in place of the old
+    /// ones.
+    async fn renew(&self, directory: &Path) -> Result<Identity, Error> {
+        let local_error = |error: &dyn std::error::Error| Error::local(error, "");
+        let key = KeyRequest::new().map_err(|error| local_error(&error))?;
         let request = v1::RenewCertificateRequest { csr_der: key.der().to_vec().into() };
-        let answer = self.client.renew_certificate(request).await?;
-        let leaf = answer.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
+        let response = self.client.renew_certificate(request).await?;
+        let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
         let trust = self.identity.trust().clone();
-        let renewed = key.complete(leaf, trust).map_err(|error| failed(&error))?;
+        let renewed = key.complete(leaf, trust).map_err(|error| local_error(&error))?;
         if !renewed.peer().may_follow(self.identity.peer(), now_wall_ms()) {
             let message = "the new certificate is not valid now: the clock is wrong here \
                            or on the coordinator";
             return Err(Error::invalid(message, "compare `date` here and on the coordinators"));
         }
-        renewed.save(folder).map_err(|error| failed(&error))?;
+        renewed.save(directory).map_err(|error| local_error(&error))?;
         Ok(renewed)
     }
 }
 
 /// The wall clock of this machine, in milliseconds since 1970.
 pub fn now_wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,6 +1,6 @@
-//! Finds uploaded files that look like credentials.
+//! Finds uploaded files that appear to contain credentials.
 //!
-//! The name makes a file a candidate, and its content decides. So a `.env` with only settings gets
+//! A file's name makes it a candidate, and its content decides. So a `.env` with only settings gets
 //! no warning, and a submission reads only a few small files.
 
 use super::ignore_file::YARDIGNORE;
@@ -11,9 +11,9 @@ use yard_common::spec::confidential::is_confidential;
 
 /// Larger files are not read.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
-/// Candidates that are read in one submission.
+/// The most candidates that are read in one submission.
 const CANDIDATES_MAX: usize = 200;
-/// Files that the warning names.
+/// The most files that the warning names.
 const NAMED_MAX: usize = 5;
 
 /// Configuration files of tools that store logins.
@@ -35,31 +35,34 @@ const NAMES: [&str; 16] = [
     "pip.conf",
     "config.local",
 ];
-/// Directories of such tools.
+/// The configuration directories of such tools. Every file directly in one is a candidate.
 const DIRECTORIES: [&str; 7] =
     [".ssh", ".aws", ".azure", ".docker", ".kube", ".kaggle", ".huggingface"];
-/// Parts of the names of other candidates.
+/// Substrings that make a file name a candidate, if it also has one of the `DATA_EXTENSIONS`.
 const PARTS: [&str; 5] = ["credential", "secret", "key", "service-account", "service_account"];
-/// Extensions of data files that may hold credentials; none is one too.
+/// Extensions of data files that may hold credentials. The empty string stands for no extension.
 const EXTENSIONS: [&str; 9] = ["", "json", "yaml", "yml", "toml", "ini", "cfg", "txt", "sh"];
-/// Parts of the names of files that only show the format.
+/// Substrings of the names of template files, which only show the format.
 const TEMPLATES: [&str; 4] = ["example", "sample", "template", ".dist"];
-/// How the tokens of well-known services begin.
+/// The prefixes of the tokens of well-known services.
 const TOKEN_PREFIXES: [&str; 7] = ["hf_", "ghp_", "github_pat_", "glpat-", "sk-", "AKIA", "xoxb-"];
+/// A shorter string is not taken for a generated token or key.
+const TOKEN_LEN_MIN: usize = 20;
 
-/// A warning that names the files which appear to contain credentials.
+/// A warning that names the files which appear to contain credentials. Files that `.yardignore`
+/// includes by name are skipped.
 pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String> {
     let is_small =
-        |one: &&SelectedEntry| one.metadata.is_file() && one.metadata.len() <= FILE_BYTES_MAX;
-    let files = selected.iter().filter(is_small).filter(|one| !one.is_requested);
-    let candidates = files.filter(|one| is_candidate(&one.path)).take(CANDIDATES_MAX);
-    let is_secret = |one: &&SelectedEntry| {
-        let bytes = std::fs::read(root.join(&one.path)).unwrap_or_default();
+        |entry: &&SelectedEntry| entry.metadata.is_file() && entry.metadata.len() <= FILE_BYTES_MAX;
+    let files = selected.iter().filter(is_small).filter(|entry| !entry.is_requested);
+    let candidates = files.filter(|entry| is_candidate(&entry.path)).take(CANDIDATES_MAX);
+    let contains_secret = |entry: &&SelectedEntry| {
+        let bytes = std::fs::read(root.join(&entry.path)).unwrap_or_default();
         has_secret(&decode::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)))
     };
     let names: Vec<String> =
-        candidates.filter(is_secret).map(|one| one.path.display().to_string()).collect();
-    let first = names.first()?;
+        candidates.filter(contains_secret).map(|entry| entry.path.display().to_string()).collect();
+    let first_name = names.first()?;
     let mut list = names[..names.len().min(NAMED_MAX)].join(", ");
     if names.len() > NAMED_MAX {
         list.push_str(&format!(" and {} more", names.len() - NAMED_MAX));
@@ -67,23 +70,26 @@ pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String>
     Some(format!(
         "code: files that appear to contain credentials are uploaded, and stored unencrypted: \
          {list}\n  fix: add them to {YARDIGNORE} and use --secret; to upload one on purpose, add \
-         !/{first} instead"
+         !/{first_name} instead"
     ))
 }
 
+/// Whether a file's path suggests that it may contain credentials.
 fn is_candidate(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let extension = Path::new(&name).extension().and_then(|it| it.to_str()).unwrap_or_default();
-    let in_directory = |parent: &Path| DIRECTORIES.iter().any(|name| parent.ends_with(name));
-    let is_token = name.split(|c: char| !c.is_ascii_alphabetic()).any(|word| word == "token");
-    let by_part = is_token || PARTS.iter().any(|part| name.contains(part));
-    let is_known = NAMES.contains(&name.as_str())
+    let extension =
+        Path::new(&name).extension().and_then(|extension| extension.to_str()).unwrap_or_default();
+    let is_credential_directory =
+        |parent: &Path| DIRECTORIES.iter().any(|name| parent.ends_with(name));
+    let has_token_word = name.split(|c: char| !c.is_ascii_alphabetic()).any(|word| word == "token");
+    let has_suspicious_part = has_token_word || PARTS.iter().any(|part| name.contains(part));
+    let is_suspicious = NAMES.contains(&name.as_str())
         || name.starts_with(".env")
         || name.starts_with("id_") && extension.is_empty()
         || matches!(extension, "env" | "pem" | "key" | "token")
-        || by_part && EXTENSIONS.contains(&extension)
-        || path.parent().is_some_and(in_directory);
-    is_known && !TEMPLATES.iter().any(|part| name.contains(part))
+        || has_suspicious_part && EXTENSIONS.contains(&extension)
+        || path.parent().is_some_and(is_credential_directory);
+    is_suspicious && !TEMPLATES.iter().any(|part| name.contains(part))
 }
 
 fn has_secret(text: &str) -> bool {
@@ -91,40 +97,43 @@ fn has_secret(text: &str) -> bool {
     let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"_-".contains(c));
     let is_token = |word: &str| {
         let has_prefix = TOKEN_PREFIXES.iter().any(|prefix| word.starts_with(prefix));
-        has_prefix && word.len() >= 20 && word.contains(|c: char| c.is_ascii_uppercase())
+        has_prefix && word.len() >= TOKEN_LEN_MIN && word.contains(|c: char| c.is_ascii_uppercase())
     };
     text.contains("PRIVATE KEY-----")
         || words.any(is_token)
         || lines.flat_map(|line| line.split(',')).any(|part| has_login(part) || sets_secret(part))
 }
 
-/// A URL with a password, or a line of `.netrc`.
+/// Whether a line has a URL with a password, or is a `.netrc` entry with one.
 fn has_login(line: &str) -> bool {
     let authority = line.split_once("://").and_then(|(_, rest)| rest.split('/').next());
     let login = authority.and_then(|authority| authority.rsplit_once('@')?.0.split_once(':'));
-    let mut after = line.split_whitespace().skip_while(|word| *word != "password").skip(1);
+    let mut words_after_password =
+        line.split_whitespace().skip_while(|word| *word != "password").skip(1);
     let is_netrc = ["machine ", "password "].iter().any(|word| line.trim_start().starts_with(word));
     login.is_some_and(|(_, password)| is_value(password))
-        || is_netrc && after.next().is_some_and(|word| word != "=" && is_value(word))
+        || is_netrc && words_after_password.next().is_some_and(|word| word != "=" && is_value(word))
 }
 
-/// `NAME=value` or `"name": "value"`, with a name that is typical of secrets.
+/// Whether a line is `NAME=value` or `"name": "value"`, with a name that is typical of secrets.
 fn sets_secret(line: &str) -> bool {
     let Some((name, value)) = line.split_once(['=', ':']) else { return false };
-    let is_noise = |c: char| c.is_whitespace() || "\"'{}".contains(c);
-    let name = name.trim_matches(is_noise).trim_start_matches("export ").replace('-', "_");
-    let value = value.trim_matches(is_noise);
-    // Ordinary data has short values under these names.
-    let is_generic = ["key", "auth"].contains(&name.as_str()) && value.len() >= 20;
-    (is_confidential(&name) || name == "KEY" || is_generic) && is_value(value)
+    let is_delimiter = |c: char| c.is_whitespace() || "\"'{}".contains(c);
+    let name = name.trim_matches(is_delimiter).trim_start_matches("export ").replace('-', "_");
+    let value = value.trim_matches(is_delimiter);
+    // These names are also common in ordinary data, where their values are short.
+    let is_long_generic_key =
+        ["key", "auth"].contains(&name.as_str()) && value.len() >= TOKEN_LEN_MIN;
+    (is_confidential(&name) || name == "KEY" || is_long_generic_key) && is_value(value)
 }
 
-/// Whether a value is neither empty nor a placeholder.
+/// Whether a value could be a real secret: it is not empty, a boolean, a placeholder or a reference
+/// to a variable.
 fn is_value(value: &str) -> bool {
     let lower = value.to_lowercase();
     let is_placeholder = ["your", "xxx", "...", "changeme"].iter().any(|part| lower.contains(part));
-    let is_empty = ["", "null", "none", "true", "false"].contains(&lower.as_str());
-    !is_empty && !is_placeholder && !value.starts_with(['$', '<', '[', '#'])
+    let is_trivial = ["", "null", "none", "true", "false"].contains(&lower.as_str());
+    !is_trivial && !is_placeholder && !value.starts_with(['$', '<', '[', '#'])
 }
 
 #[cfg(test)]
@@ -135,7 +144,7 @@ mod tests {
     fn credentials_are_recognized_by_name_and_content() {
         let token = format!("hf_{}", "aB".repeat(17));
         let kaggle = format!(r#"{{"username":"a","key":"{}"}}"#, "0f".repeat(16));
-        for (path, text, expected) in [
+        for (path, text, is_credential) in [
             (".env", "LR=3\nexport WANDB_API_KEY=0123abc", true),
             ("conf/.env.local", "DATABASE_URL=postgres://ann:pw@db/jobs", true),
             ("keys.env", "KEY=1", true),
@@ -155,7 +164,7 @@ mod tests {
         ] {
             assert_eq!(
                 is_candidate(Path::new(path)) && has_secret(text),
-                expected,
+                is_credential,
                 "{path}: {text}"
             );
         }

@@ -25,43 +25,52 @@ impl Tracked {
 
     /// Whether a directory contains a tracked file, at any depth.
     pub(super) fn any_below(&self, directory: &Path) -> bool {
-        let mut after = self.0.range::<Path, _>((Bound::Excluded(directory), Bound::Unbounded));
-        after.next().is_some_and(|path| path.starts_with(directory))
+        let mut following_paths =
+            self.0.range::<Path, _>((Bound::Excluded(directory), Bound::Unbounded));
+        following_paths.next().is_some_and(|path| path.starts_with(directory))
     }
 }
 
-/// The part of a repository at and below one directory.
+/// The tracked files at and below one directory of a repository, and the repository's exclude
+/// files.
 #[derive(Debug)]
 pub(super) struct Repository {
-    /// None: git is missing, or refuses the repository.
+    /// `None` if git is not installed, refuses the repository, or times out.
     pub(super) tracked: Option<Tracked>,
-    /// `core.excludesFile` and `info/exclude`, in rising precedence. They need not exist.
+    /// `core.excludesFile` and `info/exclude`, in order of increasing precedence. They need not
+    /// exist.
     pub(super) exclude_files: Vec<PathBuf>,
 }
 
 impl Repository {
-    /// Queries the repository whose work tree is `top` about `directory`.
-    pub(super) fn read(top: &Path, directory: &Path) -> Repository {
+    /// Queries git about `directory`, which is in the repository whose root is `work_tree`.
+    pub(super) fn read(work_tree: &Path, directory: &Path) -> Repository {
         let deadline = Instant::now() + LIST_TIMEOUT;
         let queries = [
             Query::start(directory, &["ls-files", "-z"]),
-            Query::start(top, &["config", "--path", "core.excludesFile"]),
+            Query::start(work_tree, &["config", "--path", "core.excludesFile"]),
             // In a linked work tree or a submodule, `.git` is a file.
-            Query::start(top, &["rev-parse", "--git-path", "info/exclude"]),
+            Query::start(work_tree, &["rev-parse", "--git-path", "info/exclude"]),
         ];
-        let [tracked, global, local] = queries.map(|query| query?.output(deadline));
-        let path = |bytes: Vec<u8>| top.join(OsStr::from_bytes(bytes.trim_ascii_end()));
-        let global = global.map(path).or_else(ignore::gitignore::gitconfig_excludes_path);
-        let local = local.map_or_else(|| top.join(".git/info/exclude"), path);
+        let [tracked, global_excludes, local_excludes] =
+            queries.map(|query| query?.output(deadline));
+        let to_path = |bytes: Vec<u8>| work_tree.join(OsStr::from_bytes(bytes.trim_ascii_end()));
+        let global_excludes =
+            global_excludes.map(to_path).or_else(ignore::gitignore::gitconfig_excludes_path);
+        let local_excludes =
+            local_excludes.map_or_else(|| work_tree.join(".git/info/exclude"), to_path);
         let tracked = tracked.map(|list| {
             let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty());
             Tracked(names.map(|name| directory.join(OsStr::from_bytes(name))).collect())
         });
-        Repository { tracked, exclude_files: global.into_iter().chain([local]).collect() }
+        Repository {
+            tracked,
+            exclude_files: global_excludes.into_iter().chain([local_excludes]).collect(),
+        }
     }
 }
 
-/// A git process that runs concurrently with the scan.
+/// A git process that runs in the background, and the channel that delivers its stdout.
 struct Query {
     process: Child,
     output: mpsc::Receiver<Vec<u8>>,
@@ -70,36 +79,38 @@ struct Query {
 impl Query {
     fn start(directory: &Path, arguments: &[&str]) -> Option<Query> {
         let mut git = Command::new("git");
-        // It must not write to the repository.
+        // Prevent git from writing to the repository, as `git status` does to refresh the index.
         git.args(arguments).current_dir(directory).env("GIT_OPTIONAL_LOCKS", "0");
         // Git sets these for its hooks, where they would select another repository.
         git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
         git.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = git.spawn().ok()?;
-        let mut from = process.stdout.take()?;
-        let (to, output) = mpsc::channel();
+        let mut stdout = process.stdout.take()?;
+        let (stdout_tx, stdout_rx) = mpsc::channel();
         std::thread::spawn(move || {
             let mut bytes = Vec::new();
-            if from.read_to_end(&mut bytes).is_ok() {
+            if stdout.read_to_end(&mut bytes).is_ok() {
                 // The receiver may have timed out.
-                let _ = to.send(bytes);
+                let _ = stdout_tx.send(bytes);
             }
         });
-        Some(Query { process, output })
+        Some(Query { process, output: stdout_rx })
     }
 
+    /// Waits for the process, and returns its stdout. `None` if it fails, or is killed at the
+    /// deadline.
     fn output(mut self, deadline: Instant) -> Option<Vec<u8>> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let output = self.output.recv_timeout(left).ok();
-        if output.is_none() {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let stdout = self.output.recv_timeout(timeout).ok();
+        if stdout.is_none() {
             let _ = self.process.kill();
         }
         let status = self.process.wait().ok()?;
-        output.filter(|_| status.success())
+        stdout.filter(|_| status.success())
     }
 }
 
-/// The revision of the uploaded files, with a `+` if they differ from it.
+/// The running git queries that determine the revision of the uploaded files.
 pub(super) struct Revision {
     name: Query,
     changes: Query,
@@ -110,13 +121,14 @@ impl Revision {
     pub(super) fn start(root: &Path) -> Option<Revision> {
         Some(Revision {
             name: Query::start(root, &["rev-parse", "--verify", "HEAD"])?,
-            // Unlike `describe --dirty`, this obeys GIT_OPTIONAL_LOCKS.
+            // Unlike `describe --dirty`, `status` obeys `GIT_OPTIONAL_LOCKS`.
             changes: Query::start(root, &["status", "--porcelain", "--untracked-files=no"])?,
             tracked: Query::start(root, &["ls-files", "-z", "--recurse-submodules"])?,
         })
     }
 
-    /// `omits_tracked`: whether `.yardignore` excludes a file of the revision.
+    /// Waits for the queries, and returns the commit hash, followed by `+` if the uploaded files
+    /// differ from that commit. `omits_tracked` is whether `.yardignore` excludes a tracked file.
     pub(super) fn finish(
         self,
         manifest: &Manifest,
@@ -125,16 +137,16 @@ impl Revision {
     ) -> Option<String> {
         let deadline = Instant::now() + timeout;
         let queries = [self.name, self.changes, self.tracked];
-        let [name, changes, tracked] = queries.map(|query| query.output(deadline));
-        let name = String::from_utf8(name?).ok()?;
+        let [commit, changes, tracked] = queries.map(|query| query.output(deadline));
+        let commit = String::from_utf8(commit?).ok()?;
         let changes = changes?;
         let tracked = tracked?;
-        let name = name.trim();
+        let commit = commit.trim();
         let tracked: HashSet<&[u8]> = tracked.split(|byte| *byte == 0).collect();
         let mut files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
-        // Git does not count untracked files as changes.
-        let is_untracked = files.any(|entry| !tracked.contains(&*entry.path));
-        let differs = !changes.is_empty() || omits_tracked || is_untracked;
-        Some(if differs { format!("{name}+") } else { name.into() })
+        // The status query ignores untracked files, so check whether the upload has any.
+        let has_untracked_files = files.any(|entry| !tracked.contains(&*entry.path));
+        let differs_from_commit = !changes.is_empty() || omits_tracked || has_untracked_files;
+        Some(if differs_from_commit { format!("{commit}+") } else { commit.into() })
     }
 }

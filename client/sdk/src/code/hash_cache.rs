@@ -1,8 +1,8 @@
-//! Hashes of files that have not changed since they were read last: so a second submission costs a
-//! look at each file, and no reading.
+//! Caches the hashes of files, so that a second submission needs only the metadata of each
+//! unchanged file, and does not read it.
 //!
-//! A file that was changed just before it was read is not kept: it may be changed again within the
-//! same tick of the clock, and look as before (git's "racy" index).
+//! A file that was modified just before it was read is not cached: it could be modified again
+//! within the same clock tick, and keep its timestamps (git's "racy" index problem).
 
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use yard_runtime::archive::Content;
 
-/// How long a file must have been at rest.
+/// How long a file must have been unchanged for its hash to be cached.
 const REST_S: i64 = 2;
 
-/// By what a change shows: size, inode, and both times.
+/// The metadata that reveals a change to a file: its size, inode, ctime and mtime.
 type Fingerprint = [i64; 6];
 
 fn fingerprint(metadata: &Metadata) -> Fingerprint {
@@ -24,6 +24,7 @@ fn fingerprint(metadata: &Metadata) -> Fingerprint {
     [len, inode, metadata.ctime(), metadata.ctime_nsec(), metadata.mtime(), metadata.mtime_nsec()]
 }
 
+/// The contents of a cache file.
 #[derive(Debug, Default, Encode, Decode)]
 struct Stored {
     #[n(0)]
@@ -40,40 +41,54 @@ struct File {
     content: Content,
 }
 
-/// What is known of the files of one directory.
+/// The cached hashes of the files below one directory.
 #[derive(Debug)]
 pub(super) struct HashCache {
-    /// Where it is kept; none: nowhere.
+    /// The cache file; `None` if the cache is not saved.
     at: Option<PathBuf>,
+    /// The entries that were loaded from the cache file, by path.
     before: BTreeMap<Vec<u8>, File>,
+    /// The entries of this scan, which replace the loaded ones when the cache is saved.
     now: Vec<File>,
-    /// Changes from this second on are too fresh.
+    /// Files that changed at or after this Unix time are too recent to be cached.
     fresh_s: i64,
 }
 
 impl HashCache {
-    /// Reads what is kept at a path. What cannot be read is not known.
-    pub(super) fn load(at: Option<PathBuf>) -> HashCache {
-        let bytes = at.as_deref().and_then(|at| std::fs::read(at).ok()).unwrap_or_default();
+    /// Loads the cache file. If it is missing or invalid, the cache is empty.
+    pub(super) fn load(cache_path: Option<PathBuf>) -> HashCache {
+        let bytes = cache_path
+            .as_deref()
+            .and_then(|cache_path| std::fs::read(cache_path).ok())
+            .unwrap_or_default();
         let stored: Stored = minicbor::decode(&bytes).unwrap_or_default();
-        let before = stored.files.into_iter().map(|file| (file.path.clone(), file)).collect();
-        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
-        let fresh_s = i64::try_from(now_s).unwrap_or(i64::MAX) - REST_S;
-        HashCache { at, before, now: Vec::new(), fresh_s }
+        let loaded_entries =
+            stored.files.into_iter().map(|entry| (entry.path.clone(), entry)).collect();
+        let now_s = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |since_epoch| since_epoch.as_secs());
+        let cutoff_wall_s = i64::try_from(now_s).unwrap_or(i64::MAX) - REST_S;
+        HashCache {
+            at: cache_path,
+            before: loaded_entries,
+            now: Vec::new(),
+            fresh_s: cutoff_wall_s,
+        }
     }
 
-    /// The content of a file, which is read if it may have changed.
+    /// The hash and length of a file: from the cache if its fingerprint is unchanged, and otherwise
+    /// from `hash_file`. Also records the result for the next scan.
     pub(super) fn content(
         &mut self,
         path: &[u8],
         metadata: &Metadata,
-        read: impl FnOnce() -> std::io::Result<Content>,
+        hash_file: impl FnOnce() -> std::io::Result<Content>,
     ) -> std::io::Result<Content> {
         let fingerprint = fingerprint(metadata);
-        let cached = self.before.get(path).filter(|file| file.fingerprint == fingerprint);
+        let cached = self.before.get(path).filter(|entry| entry.fingerprint == fingerprint);
         let content = match cached {
-            Some(file) => file.content,
-            None => read()?,
+            Some(entry) => entry.content,
+            None => hash_file()?,
         };
         if metadata.ctime().max(metadata.mtime()) < self.fresh_s {
             self.now.push(File { path: path.to_vec(), fingerprint, content });
@@ -81,33 +96,36 @@ impl HashCache {
         Ok(content)
     }
 
-    /// Keeps it for the next time, if it can.
+    /// Writes the cache file. Errors are ignored, since the cache only saves time.
     pub(super) fn save(self) {
-        let Some(at) = self.at else { return };
+        let Some(cache_path) = self.at else { return };
         let bytes = minicbor::to_vec(Stored { files: self.now }).unwrap_or_default();
-        replace(&at, &bytes);
+        replace(&cache_path, &bytes);
     }
 }
 
-/// Replaces a file of the cache atomically, or leaves it as it is.
-pub(super) fn replace(at: &Path, bytes: &[u8]) {
-    let beside = at.with_extension(format!("{}", std::process::id()));
-    let written = at.parent().map_or(Ok(()), std::fs::create_dir_all);
-    let written = written.and_then(|()| std::fs::write(&beside, bytes));
-    if written.and_then(|()| std::fs::rename(&beside, at)).is_err() {
-        let _ = std::fs::remove_file(&beside);
+/// Replaces a file in the cache directory atomically. On an error, the file is left unchanged.
+pub(super) fn replace(path: &Path, bytes: &[u8]) {
+    let temporary_path = path.with_extension(format!("{}", std::process::id()));
+    let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let written = created.and_then(|()| std::fs::write(&temporary_path, bytes));
+    if written.and_then(|()| std::fs::rename(&temporary_path, path)).is_err() {
+        let _ = std::fs::remove_file(&temporary_path);
     }
 }
 
-/// The cache directory of this program.
+/// The user's cache directory for `yard`.
 pub(super) fn cache() -> Option<PathBuf> {
-    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    Some(set("XDG_CACHE_HOME").or_else(|| Some(set("HOME")?.join(".cache")))?.join("yard"))
+    let path_from_env =
+        |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let cache_home =
+        path_from_env("XDG_CACHE_HOME").or_else(|| Some(path_from_env("HOME")?.join(".cache")))?;
+    Some(cache_home.join("yard"))
 }
 
-/// Where hashes of a directory are kept.
+/// The path of the cache file for the directory `root`.
 pub(super) fn path_for(root: &Path) -> Option<PathBuf> {
-    let mut name = yard_runtime::digest::Sha256::default();
-    name.update(root.as_os_str().as_encoded_bytes());
-    Some(cache()?.join("code").join(yard_runtime::digest::hex(&name.finish())))
+    let mut hasher = yard_runtime::digest::Sha256::default();
+    hasher.update(root.as_os_str().as_encoded_bytes());
+    Some(cache()?.join("code").join(yard_runtime::digest::hex(&hasher.finish())))
 }

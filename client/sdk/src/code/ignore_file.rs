@@ -1,4 +1,5 @@
-//! One ignore file: its encoding, its patterns as git reads them, and lines that cannot work.
+//! Reads one ignore file: decodes it, interprets its patterns as git does, and warns about lines
+//! that cannot work.
 
 use crate::error::Error;
 use crate::input;
@@ -10,7 +11,7 @@ use yard_common::limits::JOB_FILE_BYTES_MAX;
 /// The ignore file that takes precedence over those of git.
 pub(super) const YARDIGNORE: &str = ".yardignore";
 
-/// Git's named character classes, which the glob library lacks.
+/// Git's named character classes, which the glob library lacks, each with equivalent ranges.
 const CLASSES: [(&str, &str); 10] = [
     ("[:alnum:]", "a-zA-Z0-9"),
     ("[:alpha:]", "a-zA-Z"),
@@ -29,7 +30,7 @@ const CLASSES: [(&str, &str); 10] = [
 pub(super) struct Rule {
     /// File and line, such as `.gitignore:3`.
     pub(super) source: String,
-    /// Whether the line begins with `!`.
+    /// Whether the line begins with `!`, and so includes the path instead of excluding it.
     pub(super) includes: bool,
     /// Whether the pattern has no wildcard.
     pub(super) is_literal: bool,
@@ -39,10 +40,10 @@ pub(super) struct Rule {
 #[derive(Debug)]
 pub(super) struct IgnoreFile {
     all: Gitignore,
-    /// The patterns that apply inside an excluded directory: all but `!` lines without a path.
+    /// The patterns that apply inside an excluded directory: all except `!` lines without a `/`.
     /// Otherwise `!*.json` would upload parts of every ignored virtual environment.
     inside_excluded: Gitignore,
-    /// The directories on the way to the paths that `!` lines name.
+    /// The ancestor directories of the paths that `!` lines name.
     parents_of_included: Gitignore,
     pub(super) warnings: Vec<String>,
 }
@@ -62,8 +63,9 @@ impl IgnoreFile {
     }
 
     fn parse(text: &str, base: &Path, name: &str) -> Result<IgnoreFile, Error> {
-        let [mut all, mut inside, mut parents] = [(); 3].map(|()| GitignoreBuilder::new(base));
-        let is_ours = name.ends_with(YARDIGNORE);
+        let [mut all_patterns, mut patterns_inside_excluded, mut parents_of_included] =
+            [(); 3].map(|()| GitignoreBuilder::new(base));
+        let is_yardignore = name.ends_with(YARDIGNORE);
         let mut warnings = Vec::new();
         for (index, line) in text.lines().enumerate() {
             // Concatenated files have a byte-order mark in the middle.
@@ -75,24 +77,26 @@ impl IgnoreFile {
             let mut warn = |problem: &str, fix: &str| {
                 warnings.push(format!("{source}: the pattern \"{line}\" {problem}\n  fix: {fix}"));
             };
-            if let Some((problem, fix)) = mistake(line, is_ours) {
+            if let Some((problem, fix)) = mistake(line, is_yardignore) {
                 warn(problem, fix);
             }
             let pattern = for_glob_library(line);
-            if all.add_line(Some(source.clone().into()), &pattern).is_err() {
+            if all_patterns.add_line(Some(source.clone().into()), &pattern).is_err() {
                 warn("is invalid and has no effect", "check its brackets and backslashes");
                 continue;
             }
-            if !is_ours {
+            if !is_yardignore {
                 continue;
             }
-            // Both are parts of a pattern that was just accepted.
-            let included = pattern.strip_prefix('!').map(|path| path.trim_end_matches([' ', '/']));
-            if included.is_none_or(|path| path.contains('/')) {
-                let _ = inside.add_line(Some(source.into()), &pattern);
+            // Errors can be ignored below: the patterns are this accepted pattern or prefixes of
+            // it.
+            let included_path =
+                pattern.strip_prefix('!').map(|path| path.trim_end_matches([' ', '/']));
+            if included_path.is_none_or(|path| path.contains('/')) {
+                let _ = patterns_inside_excluded.add_line(Some(source.into()), &pattern);
             }
-            for parent in included.into_iter().flat_map(parents_of) {
-                let _ = parents.add_line(None, &parent);
+            for parent in included_path.into_iter().flat_map(parents_of) {
+                let _ = parents_of_included.add_line(None, &parent);
             }
         }
         let build = |builder: GitignoreBuilder| {
@@ -102,52 +106,55 @@ impl IgnoreFile {
             })
         };
         Ok(IgnoreFile {
-            all: build(all)?,
-            inside_excluded: build(inside)?,
-            parents_of_included: build(parents)?,
+            all: build(all_patterns)?,
+            inside_excluded: build(patterns_inside_excluded)?,
+            parents_of_included: build(parents_of_included)?,
             warnings,
         })
     }
 
-    /// The rule for a path. `inside_excluded`: whether one of its parents is excluded.
-    pub(super) fn rule(&self, path: &Path, is_dir: bool, inside_excluded: bool) -> Option<Rule> {
-        let patterns = if inside_excluded { &self.inside_excluded } else { &self.all };
-        let rule = |glob: &Glob| Rule {
-            source: glob.from().map(|from| from.display().to_string()).unwrap_or_default(),
+    /// The rule that matches a path, if any. `is_inside_excluded` is whether one of the path's
+    /// ancestors is excluded.
+    pub(super) fn rule(&self, path: &Path, is_dir: bool, is_inside_excluded: bool) -> Option<Rule> {
+        let patterns = if is_inside_excluded { &self.inside_excluded } else { &self.all };
+        let to_rule = |glob: &Glob| Rule {
+            source: glob.from().map(|source| source.display().to_string()).unwrap_or_default(),
             includes: glob.is_whitelist(),
             is_literal: !glob.original().contains(['*', '?', '[']),
         };
         match patterns.matched(path, is_dir) {
             Match::None => None,
-            Match::Ignore(glob) | Match::Whitelist(glob) => Some(rule(glob)),
+            Match::Ignore(glob) | Match::Whitelist(glob) => Some(to_rule(glob)),
         }
     }
 
     /// Whether a `!` line may name a path below this directory.
     pub(super) fn may_include_below(&self, directory: &Path) -> bool {
-        !self.parents_of_included.matched(directory, true).is_none()
+        let is_dir = true;
+        !self.parents_of_included.matched(directory, is_dir).is_none()
     }
 
-    /// Whether the file has `!` lines without a path.
+    /// Whether the file has `!` lines without a `/`, such as `!*.json`.
     pub(super) fn includes_by_name(&self) -> bool {
         self.all.num_whitelists() > self.inside_excluded.num_whitelists()
     }
 }
 
-/// The text of an ignore file, with `\n` or `\r\n` after each line.
+/// Decodes an ignore file from UTF-8 or UTF-16, to text with `\n` or `\r\n` line breaks.
 fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
     let is_utf16 = bytes.contains(&0) || bytes.starts_with(b"\xff\xfe");
     let text = if is_utf16 {
         input::text(bytes, name)?
     } else {
-        // Comments may be in any encoding, as they may for git.
+        // Drop the comments before decoding, since git accepts them in any encoding.
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
         let separator = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
         let lines = bytes.split(|byte| *byte == separator);
         let lines = lines.map(|line| if line.starts_with(b"#") { &[][..] } else { line });
         input::text(&lines.collect::<Vec<_>>().join(&b'\n'), name)?
     };
-    // PowerShell's `>>` appends UTF-16 to any file, and that of other shells appends UTF-8.
+    // Detect mixed encodings: `>>` appends UTF-16 to any file in PowerShell, and UTF-8 in other
+    // shells.
     let ends_as_utf8 = is_utf16 && bytes.ends_with(b"\n") && !bytes.ends_with(b"\0\n");
     if text.contains('\0') || ends_as_utf8 {
         let message = format!("cannot read {name}: the file mixes encodings, or is UTF-32");
@@ -157,15 +164,15 @@ fn decode(bytes: &[u8], name: &str) -> Result<String, Error> {
     Ok(text)
 }
 
-/// Why a line does not match what its author evidently meant, and the fix. Only the first check
-/// applies to git's files, whose other mistakes `git status` shows.
-fn mistake(line: &str, is_ours: bool) -> Option<(&'static str, &'static str)> {
+/// The problem and the fix, if a line cannot match what its author evidently meant. Only the check
+/// for trailing comments applies to git's own files, whose other mistakes `git status` reveals.
+fn mistake(line: &str, is_yardignore: bool) -> Option<(&'static str, &'static str)> {
     let pattern = line.strip_prefix('!').unwrap_or(line);
     let mut after_backslashes = pattern.split('\\').skip(1);
     if pattern.contains(" #") || pattern.contains("\t#") {
         let fix = "move the comment to a line of its own; write \\# for a # in a file name";
         Some(("includes the comment after it, so it does not match", fix))
-    } else if !is_ours {
+    } else if !is_yardignore {
         None
     } else if pattern.starts_with([' ', '\t']) {
         Some(("matches only names that begin with white space", "remove the indentation"))
@@ -182,7 +189,8 @@ fn mistake(line: &str, is_ours: bool) -> Option<(&'static str, &'static str)> {
     }
 }
 
-/// A pattern of git in the syntax of the glob library, which treats braces as alternatives.
+/// Translates a git pattern to the syntax of the glob library, which lacks named character classes
+/// and treats braces as alternatives.
 fn for_glob_library(line: &str) -> String {
     let mut line = line.to_string();
     for (name, ranges) in CLASSES {
@@ -190,13 +198,13 @@ fn for_glob_library(line: &str) -> String {
     }
     let mut pattern = String::new();
     let mut is_escaped = false;
-    let mut in_class = false;
+    let mut is_in_class = false;
     for c in line.chars() {
         match c {
             _ if is_escaped => {}
-            '[' => in_class = true,
-            ']' => in_class = false,
-            '{' | '}' if !in_class => pattern.push('\\'),
+            '[' => is_in_class = true,
+            ']' => is_in_class = false,
+            '{' | '}' if !is_in_class => pattern.push('\\'),
             _ => {}
         }
         is_escaped = c == '\\' && !is_escaped;
@@ -205,10 +213,10 @@ fn for_glob_library(line: &str) -> String {
     pattern
 }
 
-/// Patterns for the parent directories of a pattern: `a/b/c` has `/a/` and `/a/b/`.
+/// Patterns for the parent directories of a pattern: `a/b/c` yields `/a/` and `/a/b/`.
 fn parents_of(pattern: &str) -> Vec<String> {
     let pattern = pattern.trim_start_matches('/');
-    let parents = pattern.match_indices('/').map(|(at, _)| format!("/{}/", &pattern[..at]));
+    let parents = pattern.match_indices('/').map(|(index, _)| format!("/{}/", &pattern[..index]));
     parents.chain(pattern.ends_with("/**").then(|| format!("/{pattern}/"))).collect()
 }
 
@@ -216,8 +224,8 @@ fn parents_of(pattern: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
-        text.encode_utf16().flat_map(unit).collect()
+    fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(to_bytes).collect()
     }
 
     #[test]
@@ -233,19 +241,25 @@ mod tests {
         ] {
             let text = decode(&bytes, YARDIGNORE).unwrap();
             let file = IgnoreFile::parse(&text, Path::new("/r"), YARDIGNORE).unwrap();
-            assert!(file.rule(Path::new("/r/keys.env"), false, false).is_some(), "{bytes:?}");
-            assert!(file.rule(Path::new("/r/data"), true, false).is_some(), "{bytes:?}");
+            let has_rule = |path: &str, is_dir| {
+                let is_inside_excluded = false;
+                file.rule(Path::new(path), is_dir, is_inside_excluded).is_some()
+            };
+            for (path, is_dir) in [("/r/keys.env", false), ("/r/data", true)] {
+                assert!(has_rule(path, is_dir), "{path}: {bytes:?}");
+            }
             assert_eq!(file.warnings, [""; 0]);
         }
     }
 
     #[test]
     fn an_ignore_file_that_cannot_be_decoded_is_refused_with_the_cause() {
-        let wide = utf16("\u{feff}keys.env\r\n", u16::to_le_bytes);
+        let utf16_line = utf16("\u{feff}keys.env\r\n", u16::to_le_bytes);
+        // `[2..]` drops the byte-order mark.
         for (bytes, cause) in [
-            ([&b"data/\n"[..], &wide[2..]].concat(), "mixes encodings"),
-            ([&wide[..], b"data/\n"].concat(), "mixes encodings"),
-            ([&wide[..], b"data\n"].concat(), "starts as UTF-16"),
+            ([&b"data/\n"[..], &utf16_line[2..]].concat(), "mixes encodings"),
+            ([&utf16_line[..], b"data/\n"].concat(), "mixes encodings"),
+            ([&utf16_line[..], b"data\n"].concat(), "starts as UTF-16"),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"# x\ngr\xf6\xdfe\n".to_vec(), ".gitignore:2:3: the file is not UTF-8"),
         ] {

@@ -30,14 +30,15 @@ use yard_proto::v1;
 use yard_runtime::archive::{self, ArchiveError};
 use yard_runtime::digest::Hash;
 
-/// How often an upload that broke off is begun anew.
+/// How often an upload is tried before its error is returned.
 const TRIES: u32 = 3;
-/// The size of one message. Coordinators refuse much larger ones.
+/// The most bytes in one upload message. Coordinators refuse much larger messages.
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// Pause before that.
+/// The pause before a failed upload is retried.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// Sends a submission, and first uploads the files of `shipped` that the cluster lacks.
+/// Submits a job. If the cluster lacks the job's code bundle, uploads the missing files and submits
+/// the job again.
 ///
 /// # Errors
 /// If the upload fails, or the cluster refuses the job.
@@ -78,23 +79,24 @@ async fn upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error
 async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), Error> {
     let upload = cluster.client.upload(bundle.list.clone()).await?;
     let contents = bundle.manifest.contents();
-    let wanted = upload.missing.iter().filter_map(|at| contents.get(*at as usize));
-    let bytes = wanted.clone().fold(0, |sum: u64, content| sum.saturating_add(content.len));
+    let missing_contents = upload.missing.iter().filter_map(|index| contents.get(*index as usize));
+    let bytes =
+        missing_contents.clone().fold(0, |sum: u64, content| sum.saturating_add(content.len));
     cluster.notify(Notice::Uploading { bytes, root: bundle.root.clone() });
-    let wanted: HashSet<Hash> = wanted.map(|content| content.sha256).collect();
-    let inputs = upload.inputs();
+    let missing_hashes: HashSet<Hash> = missing_contents.map(|content| content.sha256).collect();
+    let sender = upload.inputs();
     let bundle = Arc::clone(bundle);
-    let write = move || {
-        let is_wanted = |content: &archive::Content| wanted.contains(&content.sha256);
+    let write_archive = move || {
+        let should_send = |content: &archive::Content| missing_hashes.contains(&content.sha256);
         let CodeBundle { root, manifest, generated, .. } = &*bundle;
-        archive::write_with(root, manifest, generated, is_wanted, &mut Pieces(inputs))
+        archive::write_with(root, manifest, generated, should_send, &mut Pieces(sender))
     };
-    let written = tokio::task::spawn_blocking(write).await;
-    let written = written.map_err(|error| Error::local(&error, ""))?;
-    match written {
-        // Whoever does not take it any more says why.
+    let write_result = tokio::task::spawn_blocking(write_archive).await;
+    let write_result = write_result.map_err(|error| Error::local(&error, ""))?;
+    match write_result {
+        // A stream error means that the upload call has ended, and `finish` reports why.
         Ok(()) | Err(ArchiveError::Stream(_)) => {}
-        // The list says what it was.
+        // A file cannot be read, or no longer matches the manifest.
         Err(error) => {
             return Err(Error::invalid(
                 chain(&error),
@@ -106,7 +108,7 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
     Ok(())
 }
 
-/// Sends what is written to it.
+/// A writer that sends its bytes as the chunks of an upload.
 struct Pieces(UploadInputs);
 
 impl Write for Pieces {
@@ -124,7 +126,7 @@ impl Write for Pieces {
     }
 }
 
-/// Whether a job was refused since its files are not there.
+/// Whether a submission was refused because the cluster lacks its code bundle.
 fn is_missing(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused(refusal) if refusal.code.as_deref() == Some("Y2016"))
 }

@@ -1,5 +1,6 @@
 //! Records the exclusions of recent uploads in the user's cache, so that `yard run` and `yard why`
-//! can explain a failure on an excluded file. The cluster never learns the names of those files.
+//! can explain a job that fails because a file was excluded. The names of those files are never
+//! sent to the cluster.
 
 use super::select::Excluded;
 use super::{CodeBundle, hash_cache};
@@ -7,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use yard_proto::v1::CodeRef;
 
-/// Records that are kept; the oldest are deleted.
+/// The most records that are kept; the oldest are deleted.
 const RECORDS_MAX: usize = 200;
-/// Exclusions in one record.
+/// The most exclusions in one record.
 const EXCLUDED_MAX: usize = 2_000;
 
-/// The local side of one upload.
+/// The local directory of one upload, and the paths that were excluded from it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct UploadRecord {
     pub(crate) root: PathBuf,
@@ -20,48 +21,54 @@ pub(crate) struct UploadRecord {
 }
 
 impl UploadRecord {
-    /// The record of a job's code, if it was submitted from this account recently.
+    /// The record of a job's code, if this local user submitted it recently.
     pub(crate) fn load(code: &CodeRef) -> Option<UploadRecord> {
         serde_json::from_slice(&std::fs::read(path(code)?).ok()?).ok()
     }
 
-    /// Saves the record of an upload. A failure only costs a hint.
+    /// Saves the record of an upload. Errors are ignored, since a missing record only means that a
+    /// hint is missing later.
     pub(crate) fn save(bundle: &CodeBundle) {
-        let notable = bundle.excluded.iter().filter(|one| one.is_notable());
+        let notable = bundle.excluded.iter().filter(|exclusion| exclusion.is_notable());
         let excluded = notable.take(EXCLUDED_MAX).cloned().collect();
         let record = UploadRecord { root: bundle.root.clone(), excluded };
         if let (Some(path), Ok(bytes)) = (path(&bundle.code), serde_json::to_vec(&record)) {
             hash_cache::replace(&path, &bytes);
-            path.parent().into_iter().for_each(prune);
+            if let Some(directory) = path.parent() {
+                prune(directory);
+            }
         }
     }
 
-    /// The exclusion that covers a path below the root.
+    /// The exclusion that covers `path`, which is relative to the root.
     pub(crate) fn exclusion_of(&self, path: &Path) -> Option<&Excluded> {
-        self.excluded.iter().find(|one| {
-            if one.partial {
-                // The directory itself was uploaded.
-                path.parent().is_some_and(|parent| parent.starts_with(&one.path))
+        self.excluded.iter().find(|exclusion| {
+            if exclusion.partial {
+                // The directory itself was uploaded, so only the paths inside it are covered.
+                path.parent().is_some_and(|parent| parent.starts_with(&exclusion.path))
             } else {
-                path.starts_with(&one.path)
+                path.starts_with(&exclusion.path)
             }
         })
     }
 }
 
+/// The file of a record, which is named after the hash of the upload's manifest.
 fn path(code: &CodeRef) -> Option<PathBuf> {
     let name: String = code.tree.iter().map(|byte| format!("{byte:02x}")).collect();
     Some(hash_cache::cache()?.join("uploads").join(name))
 }
 
+/// Deletes the oldest records in excess of [`RECORDS_MAX`].
 fn prune(directory: &Path) {
     let mut records: Vec<_> =
         std::fs::read_dir(directory).into_iter().flatten().flatten().collect();
     if records.len() <= RECORDS_MAX {
         return;
     }
-    records.sort_by_cached_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
-    for old in &records[..records.len() - RECORDS_MAX] {
-        let _ = std::fs::remove_file(old.path());
+    records
+        .sort_by_cached_key(|entry| entry.metadata().and_then(|metadata| metadata.modified()).ok());
+    for old_record in &records[..records.len() - RECORDS_MAX] {
+        let _ = std::fs::remove_file(old_record.path());
     }
 }

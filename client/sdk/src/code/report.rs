@@ -9,7 +9,7 @@ use yard_present::json::to_value;
 use yard_present::text;
 use yard_runtime::archive::{Entry, Kind};
 
-/// Exclusions that the summary names.
+/// The most exclusions that the summary names.
 const SUMMARIZED_MAX: usize = 5;
 
 /// The JSON of the files that a job uploads.
@@ -26,7 +26,8 @@ struct CodeListing {
 }
 
 impl Excluded {
-    /// Whether the user's own rules exclude it, or its type does.
+    /// Whether the exclusion is worth reporting: it results from an ignore rule or from the file's
+    /// type, unlike that of `.git` and `__pycache__`.
     pub(super) fn is_notable(&self) -> bool {
         self.reason != ALWAYS
     }
@@ -42,12 +43,15 @@ impl CodeBundle {
     /// One line about the exclusions, if there are any.
     pub fn summary(&self) -> Option<String> {
         let mut notable: Vec<&Excluded> =
-            self.excluded.iter().filter(|it| it.is_notable()).collect();
-        // The likeliest to be missed come first.
-        notable.sort_by_key(|one| {
-            (!one.tracked, one.path.starts_with('.'), one.path.trim_end_matches('/').contains('/'))
+            self.excluded.iter().filter(|exclusion| exclusion.is_notable()).collect();
+        // The exclusions that a job is most likely to need come first.
+        notable.sort_by_key(|exclusion| {
+            let is_hidden = exclusion.path.starts_with('.');
+            let is_nested = exclusion.path.trim_end_matches('/').contains('/');
+            (!exclusion.tracked, is_hidden, is_nested)
         });
-        let lines: Vec<String> = notable.iter().take(SUMMARIZED_MAX).map(|it| it.line()).collect();
+        let lines: Vec<String> =
+            notable.iter().take(SUMMARIZED_MAX).map(|exclusion| exclusion.line()).collect();
         let more = match notable.len() - lines.len() {
             0 => String::new(),
             more => format!(" and {more} more; --dry-run lists them"),
@@ -66,17 +70,19 @@ impl CodeBundle {
             Kind::File { content, .. } => {
                 format!("  {} ({})", name(entry), text::bytes(content.len))
             }
-            Kind::Link(to) => format!("  {} -> {}", name(entry), String::from_utf8_lossy(to)),
+            Kind::Link(target) => {
+                format!("  {} -> {}", name(entry), String::from_utf8_lossy(target))
+            }
             Kind::Directory => String::new(),
         }));
         lines.push(if self.excluded.is_empty() { "left out: nothing" } else { "left out:" }.into());
-        lines.extend(self.excluded.iter().map(|one| format!("  {}", one.line())));
+        lines.extend(self.excluded.iter().map(|exclusion| format!("  {}", exclusion.line())));
         // A line break in a file name must not end the comment.
         let comment = |line: &String| format!("# {}\n", text::harmless(line).replace('\n', "\\n"));
         lines.iter().map(comment).collect()
     }
 
-    /// The listing for programs.
+    /// Every uploaded file and every exclusion, as JSON.
     pub fn value(&self) -> Value {
         to_value(CodeListing {
             root: self.root.to_string_lossy().into_owned(),
@@ -86,6 +92,7 @@ impl CodeBundle {
         })
     }
 
+    /// The uploaded files and symlinks, without directories.
     fn uploaded(&self) -> impl Iterator<Item = &Entry> {
         self.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory)
     }

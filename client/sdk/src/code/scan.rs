@@ -18,24 +18,24 @@ use yard_proto::v1::CodeRef;
 use yard_runtime::archive::{Content, Entry, Kind, Manifest, hash_file};
 use yard_runtime::digest::Sha256;
 
-/// How much longer than the scan git may take to name the revision.
+/// How long to wait after the scan for git to report the revision.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(200);
-/// Paths that are named when a limit is exceeded.
+/// The number of largest paths that the error names when a limit is exceeded.
 const NAMED: usize = 10;
 
-/// Files that `yard` adds to an upload, by their path in it.
+/// The contents of the files that `yard` adds to an upload, by their path in the upload.
 pub type GeneratedFiles = BTreeMap<PathBuf, Vec<u8>>;
 
 /// The files that are uploaded with a job.
 #[derive(Clone, Debug)]
 pub struct CodeBundle {
-    /// Empty if all files are generated.
+    /// The local directory that is uploaded; empty if all files are generated.
     pub root: PathBuf,
     /// Every file, directory and symlink, with the hash of each file.
     pub manifest: Manifest,
-    /// The manifest as it is sent.
+    /// The encoded manifest, as it is sent to the coordinator.
     pub(crate) list: Bytes,
-    /// The hash, size and revision by which a submission refers to it.
+    /// The hash, size and revision by which a submission refers to the bundle.
     pub code: CodeRef,
     pub(crate) generated: GeneratedFiles,
     /// The files that are left out.
@@ -49,13 +49,13 @@ pub struct CodeBundle {
 /// # Errors
 /// If the directory is unreadable, has no files to upload, or exceeds a limit.
 pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error> {
-    let local = |error: std::io::Error| {
+    let invalid_root = |error: std::io::Error| {
         let message = format!("code: {}: {error}", root.display());
         Error::invalid(message, "give a local directory: --code DIR")
     };
-    let root = root.canonicalize().map_err(local)?;
-    std::fs::read_dir(&root).map_err(local)?;
-    let revision = Revision::start(&root);
+    let root = root.canonicalize().map_err(invalid_root)?;
+    std::fs::read_dir(&root).map_err(invalid_root)?;
+    let revision_query = Revision::start(&root);
     let selection = select(&root)?;
     if selection.selected.is_empty() {
         let message = format!("code: {} has no files to upload", root.display());
@@ -64,17 +64,18 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     }
     check(&root, &selection.selected)?;
     let entries = entries(&root, &selection.selected)?;
-    let links = link_warnings(&entries, &selection);
+    let symlink_warnings = link_warnings(&entries, &selection);
     let Selection { selected, excluded, mut warnings } = selection;
-    warnings.extend(links.into_iter().chain(credentials::warning(&root, &selected)));
+    warnings.extend(symlink_warnings.into_iter().chain(credentials::warning(&root, &selected)));
     let mut bundle = CodeBundle { excluded, warnings, ..build_bundle(root, entries, generated)? };
-    let omits_tracked = bundle.excluded.iter().any(|one| one.tracked);
-    let finish = |it: Revision| it.finish(&bundle.manifest, omits_tracked, REVISION_TIMEOUT);
-    bundle.code.revision = revision.and_then(finish).unwrap_or_default();
+    let omits_tracked = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
+    let finish_query =
+        |query: Revision| query.finish(&bundle.manifest, omits_tracked, REVISION_TIMEOUT);
+    bundle.code.revision = revision_query.and_then(finish_query).unwrap_or_default();
     Ok(bundle)
 }
 
-/// An upload of these entries of `root` and of generated files.
+/// Builds a bundle from `entries`, which are below `root`, and from the generated files.
 pub(crate) fn build_bundle(
     root: PathBuf,
     mut entries: Vec<Entry>,
@@ -85,19 +86,19 @@ pub(crate) fn build_bundle(
     directories.dedup();
     entries.extend(directories.into_iter().map(|path| entry(path, Kind::Directory)));
     for (path, bytes) in generated {
-        let mut hash = Sha256::default();
-        hash.update(bytes);
-        let content = Content { sha256: hash.finish(), len: bytes.len() as u64 };
+        let mut hasher = Sha256::default();
+        hasher.update(bytes);
+        let content = Content { sha256: hasher.finish(), len: bytes.len() as u64 };
         entries.push(entry(path, Kind::File { content, executable: false }));
     }
     let manifest = Manifest::new(entries).map_err(|error| Error::local(&error, ""))?;
-    let list = manifest.to_bytes();
-    if list.len() > CODE_LIST_BYTES_MAX {
+    let manifest_bytes = manifest.to_bytes();
+    if manifest_bytes.len() > CODE_LIST_BYTES_MAX {
         let message = format!("code: the file names in {} are too long", root.display());
         return Err(Error::invalid(message, format!("exclude some files in {YARDIGNORE}")));
     }
     let code = CodeRef {
-        tree: Manifest::hash_of(&list).to_vec().into(),
+        tree: Manifest::hash_of(&manifest_bytes).to_vec().into(),
         bytes: manifest.bytes(),
         files: u32::try_from(manifest.entries().len()).unwrap_or(u32::MAX),
         revision: String::new(),
@@ -105,25 +106,38 @@ pub(crate) fn build_bundle(
     let generated = generated.clone();
     let excluded = Vec::new();
     let warnings = Vec::new();
-    Ok(CodeBundle { root, manifest, list: list.into(), code, generated, excluded, warnings })
+    Ok(CodeBundle {
+        root,
+        manifest,
+        list: manifest_bytes.into(),
+        code,
+        generated,
+        excluded,
+        warnings,
+    })
 }
 
+/// The manifest entries for the selected files. Hashes the files, and updates the hash cache.
 fn entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, Error> {
     let mut cache = HashCache::load(hash_cache::path_for(root));
     let mut entries = Vec::new();
     for SelectedEntry { path, metadata, .. } in selected {
-        let at = root.join(path);
-        let name = path.as_os_str().as_bytes();
-        let failed = |error| unreadable(&at, &error);
+        let absolute_path = root.join(path);
+        let path_bytes = path.as_os_str().as_bytes();
+        let read_error = |error| unreadable(&absolute_path, &error);
         let kind = if metadata.is_dir() {
             Kind::Directory
         } else if metadata.is_symlink() {
-            Kind::Link(std::fs::read_link(&at).map_err(failed)?.into_os_string().into_vec())
+            Kind::Link(
+                std::fs::read_link(&absolute_path).map_err(read_error)?.into_os_string().into_vec(),
+            )
         } else {
-            let content = cache.content(name, metadata, || hash_file(&at)).map_err(failed)?;
+            let content = cache
+                .content(path_bytes, metadata, || hash_file(&absolute_path))
+                .map_err(read_error)?;
             Kind::File { content, executable: metadata.permissions().mode() & 0o111 != 0 }
         };
-        entries.push(Entry { path: name.to_vec(), kind });
+        entries.push(Entry { path: path_bytes.to_vec(), kind });
     }
     cache.save();
     Ok(entries)
@@ -132,41 +146,50 @@ fn entries(root: &Path, selected: &[SelectedEntry]) -> Result<Vec<Entry>, Error>
 /// Warnings about symlinks whose target is not uploaded.
 fn link_warnings(entries: &[Entry], selection: &Selection) -> Vec<String> {
     let warning = |(entry, SelectedEntry { path, .. }): (&Entry, &SelectedEntry)| {
-        let Kind::Link(to) = &entry.kind else { return None };
-        let to = Path::new(std::ffi::OsStr::from_bytes(to));
+        let Kind::Link(link_text) = &entry.kind else { return None };
+        let link_text = Path::new(std::ffi::OsStr::from_bytes(link_text));
         let is_excluded = |target: PathBuf| {
-            selection.excluded.iter().any(|one| !one.partial && target.starts_with(&one.path))
+            selection
+                .excluded
+                .iter()
+                .any(|exclusion| !exclusion.partial && target.starts_with(&exclusion.path))
         };
-        target(path, to).is_none_or(is_excluded).then(|| {
-            format!("code: {} links to {}, which is not uploaded", path.display(), to.display())
+        target(path, link_text).is_none_or(is_excluded).then(|| {
+            format!(
+                "code: {} links to {}, which is not uploaded",
+                path.display(),
+                link_text.display()
+            )
         })
     };
     entries.iter().zip(&selection.selected).filter_map(warning).collect()
 }
 
-/// Enforces the limits before any file is read.
+/// Enforces the limits on the number and total size of files, before any file is read.
 fn check(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
-    let len = |one: &SelectedEntry| if one.metadata.is_file() { one.metadata.len() } else { 0 };
-    let bytes = selected.iter().map(len).fold(0, u64::saturating_add);
+    let file_len =
+        |entry: &SelectedEntry| if entry.metadata.is_file() { entry.metadata.len() } else { 0 };
+    let bytes = selected.iter().map(file_len).fold(0, u64::saturating_add);
     if selected.len() <= CODE_FILES_MAX && bytes <= CODE_BYTES_MAX {
         return Ok(());
     }
-    let by_bytes = bytes > CODE_BYTES_MAX;
-    let mut sizes: BTreeMap<PathBuf, u64> = BTreeMap::new();
-    for one in selected {
-        let weight = if by_bytes { len(one) } else { 1 };
-        *sizes.entry(one.path.components().take(2).collect()).or_default() += weight;
+    let exceeds_byte_limit = bytes > CODE_BYTES_MAX;
+    // Sum the bytes or the files, whichever limit is exceeded, by the first two path components.
+    let mut weights: BTreeMap<PathBuf, u64> = BTreeMap::new();
+    for entry in selected {
+        let weight = if exceeds_byte_limit { file_len(entry) } else { 1 };
+        *weights.entry(entry.path.components().take(2).collect()).or_default() += weight;
     }
-    let mut sizes: Vec<(PathBuf, u64)> = sizes.into_iter().collect();
-    sizes.sort_by_key(|(_, size)| std::cmp::Reverse(*size));
-    let line = |(path, size): &(PathBuf, u64)| {
-        if by_bytes {
-            format!("\n  {} {}", text::bytes(*size), path.display())
+    let mut weights: Vec<(PathBuf, u64)> = weights.into_iter().collect();
+    weights.sort_by_key(|(_, weight)| std::cmp::Reverse(*weight));
+    let line = |(path, weight): &(PathBuf, u64)| {
+        if exceeds_byte_limit {
+            format!("\n  {} {}", text::bytes(*weight), path.display())
         } else {
-            format!("\n  {size} files {}", path.display())
+            format!("\n  {weight} files {}", path.display())
         }
     };
-    let largest: String = sizes.iter().take(NAMED).map(line).collect();
+    let largest: String = weights.iter().take(NAMED).map(line).collect();
     let message = format!(
         "code: {} has {} files with {}; the limit is {CODE_FILES_MAX} files with {}. \
          The largest parts:{largest}",
@@ -179,11 +202,12 @@ fn check(root: &Path, selected: &[SelectedEntry]) -> Result<(), Error> {
     Err(Error::invalid(message, fix))
 }
 
-/// The target of a symlink, relative to the uploaded directory; none: it is outside.
-fn target(link: &Path, to: &Path) -> Option<PathBuf> {
-    let mut target = link.parent()?.to_path_buf();
-    for part in to.components() {
-        match part {
+/// The target of a symlink, relative to the uploaded directory; `None` if it is absolute or outside
+/// of that directory.
+fn target(link_path: &Path, link_text: &Path) -> Option<PathBuf> {
+    let mut target = link_path.parent()?.to_path_buf();
+    for component in link_text.components() {
+        match component {
             Component::ParentDir => target.pop().then_some(())?,
             Component::Normal(name) => target.push(name),
             Component::CurDir => {}

@@ -1,7 +1,8 @@
 //! Selects the files of a directory that are uploaded, and records why the others are not.
 //!
-//! In falling precedence: `.git` is never uploaded; `.yardignore` decides; files that git tracks
-//! are uploaded; git's ignore files decide. `__pycache__` is uploaded only if git tracks it.
+//! In order of decreasing precedence: `.git` is never uploaded; `.yardignore` decides; files that
+//! git tracks are uploaded; git's ignore files decide. `__pycache__` is uploaded only if git tracks
+//! it.
 
 use super::git::{Repository, Tracked};
 use super::ignore_file::{IgnoreFile, Rule, YARDIGNORE};
@@ -13,9 +14,10 @@ use std::fs::{DirEntry, Metadata};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// The reason for `.git` and `__pycache__`.
+/// The exclusion reason for `.git` and `__pycache__`.
 pub(super) const ALWAYS: &str = "always excluded";
-/// Entries of excluded directories that are searched for the target of an ineffective `!` line.
+/// The most entries of excluded directories that are searched for the target of an ineffective `!`
+/// line.
 const SEARCHED_MAX: usize = 2_000;
 
 /// A file, directory or symlink that is uploaded.
@@ -24,7 +26,7 @@ pub(super) struct SelectedEntry {
     /// Relative to the root.
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
-    /// Whether a `!` line of `.yardignore` names it without a wildcard.
+    /// Whether a `!` line of `.yardignore` names this entry without a wildcard.
     pub(super) is_requested: bool,
 }
 
@@ -55,55 +57,61 @@ struct Scope {
     yard: Vec<Rc<IgnoreFile>>,
     git: Vec<Rc<IgnoreFile>>,
     tracked: Rc<Tracked>,
-    /// Why the directory itself is excluded.
+    /// Why the directory itself is excluded, if it is.
     inherited: Option<Exclusion>,
 }
 
+/// Why a path is excluded.
 #[derive(Clone)]
 struct Exclusion {
     reason: String,
+    /// Whether the exclusion comes from `.yardignore`, and so also applies to files that git
+    /// tracks.
     overrides_git: bool,
 }
 
+/// The state of a walk over the directory tree.
 struct Walk<'a> {
     root: &'a Path,
     /// Whether the root is inside a git repository.
     in_repository: bool,
     selection: Selection,
-    /// Repositories whose tracked files git did not list.
+    /// The work trees of repositories whose tracked files git could not list.
     unlisted: Vec<PathBuf>,
-    /// The `!` lines that included something.
+    /// The sources (`FILE:LINE`) of the `!` lines that need no warning, because they included an
+    /// entry or already have one.
     effective: BTreeSet<String>,
-    /// Excluded directories that a `!` line without a path might be meant for.
+    /// Excluded directories that a `!` line without a `/` might be meant for, each with the
+    /// `.yardignore` files that apply to it.
     to_search: VecDeque<(PathBuf, Vec<Rc<IgnoreFile>>)>,
 }
 
-/// Walks a directory, whose path is canonical.
+/// Selects the files to upload from the directory `root`, which must be a canonical path.
 pub(super) fn select(root: &Path) -> Result<Selection, Error> {
-    let top = root.ancestors().find(|above| above.join(".git").exists());
+    let work_tree = root.ancestors().find(|ancestor| ancestor.join(".git").exists());
     let mut walk = Walk {
         root,
-        in_repository: top.is_some(),
+        in_repository: work_tree.is_some(),
         selection: Selection::default(),
         unlisted: Vec::new(),
         effective: BTreeSet::new(),
         to_search: VecDeque::new(),
     };
     let mut scope = Scope::default();
-    match top {
-        Some(top) => {
-            walk.enter_repository(top, root, &mut scope)?;
-            let above: Vec<&Path> = root.ancestors().skip(1).collect();
-            for directory in above.into_iter().rev() {
+    match work_tree {
+        Some(work_tree) => {
+            walk.enter_repository(work_tree, root, &mut scope)?;
+            let ancestors: Vec<&Path> = root.ancestors().skip(1).collect();
+            for directory in ancestors.into_iter().rev() {
                 walk.load(&directory.join(YARDIGNORE), directory, &mut scope.yard)?;
-                if directory.starts_with(top) {
+                if directory.starts_with(work_tree) {
                     walk.load(&directory.join(".gitignore"), directory, &mut scope.git)?;
                 }
             }
         }
         None => {
-            if let Some(global) = ignore::gitignore::gitconfig_excludes_path() {
-                walk.load(&global, root, &mut scope.git)?;
+            if let Some(global_excludes) = ignore::gitignore::gitconfig_excludes_path() {
+                walk.load(&global_excludes, root, &mut scope.git)?;
             }
         }
     }
@@ -113,30 +121,36 @@ pub(super) fn select(root: &Path) -> Result<Selection, Error> {
     Ok(walk.selection)
 }
 
-pub(super) fn unreadable(at: &Path, error: &dyn std::error::Error) -> Error {
-    let message = format!("code: cannot read {}: {error}", at.display());
+pub(super) fn unreadable(path: &Path, error: &dyn std::error::Error) -> Error {
+    let message = format!("code: cannot read {}: {error}", path.display());
     Error::invalid(message, format!("make it readable, or exclude it in {YARDIGNORE}"))
 }
 
 impl Scope {
     fn yard_rule(&self, path: &Path, is_dir: bool) -> Option<Rule> {
-        let inside_excluded = self.inherited.is_some();
-        self.yard.iter().rev().find_map(|file| file.rule(path, is_dir, inside_excluded))
+        let is_inside_excluded = self.inherited.is_some();
+        self.yard.iter().rev().find_map(|file| file.rule(path, is_dir, is_inside_excluded))
     }
 
-    /// Why a path is excluded, given its rule in `.yardignore`.
+    /// Why a path is excluded, given the `.yardignore` rule that matches it; `None` if it is
+    /// uploaded.
     fn exclusion(&self, path: &Path, is_dir: bool, rule: Option<&Rule>) -> Option<Exclusion> {
-        let of_git = |reason: String| Exclusion { reason, overrides_git: false };
+        let unless_tracked = |reason: String| Exclusion { reason, overrides_git: false };
         let inherited = self.inherited.as_ref();
         let exclusion = match rule {
             _ if path.ends_with("__pycache__") => {
-                inherited.cloned().or(Some(of_git(ALWAYS.into())))
+                inherited.cloned().or(Some(unless_tracked(ALWAYS.into())))
             }
             Some(Rule { includes: true, .. }) => None,
             Some(rule) => Some(Exclusion { reason: rule.source.clone(), overrides_git: true }),
             None => inherited.cloned().or_else(|| {
-                let rule = self.git.iter().rev().find_map(|file| file.rule(path, is_dir, false))?;
-                (!rule.includes).then(|| of_git(rule.source))
+                let is_inside_excluded = false;
+                let rule = self
+                    .git
+                    .iter()
+                    .rev()
+                    .find_map(|file| file.rule(path, is_dir, is_inside_excluded))?;
+                (!rule.includes).then(|| unless_tracked(rule.source))
             }),
         };
         exclusion.filter(|exclusion| exclusion.overrides_git || !self.tracked.contains(path))
@@ -144,18 +158,21 @@ impl Scope {
 }
 
 impl Walk<'_> {
-    /// The path as messages show it: relative to the root, if it is near.
+    /// The path as messages show it: relative to the root if it is below the root or is an ignore
+    /// file of an ancestor, and absolute otherwise.
     fn name(&self, path: &Path) -> String {
         let mut ancestors = self.root.ancestors().enumerate();
-        let is_project_file = path.ends_with(".gitignore") || path.ends_with(YARDIGNORE);
-        let relative = ancestors.find_map(|(up, above)| {
-            let below = path.strip_prefix(above).ok()?;
-            let is_near = up == 0 || is_project_file && path.parent() == Some(above);
-            is_near.then(|| format!("{}{}", "../".repeat(up), below.display()))
+        let is_ignore_file = path.ends_with(".gitignore") || path.ends_with(YARDIGNORE);
+        let relative = ancestors.find_map(|(levels_up, ancestor)| {
+            let suffix = path.strip_prefix(ancestor).ok()?;
+            let is_shown_relative =
+                levels_up == 0 || is_ignore_file && path.parent() == Some(ancestor);
+            is_shown_relative.then(|| format!("{}{}", "../".repeat(levels_up), suffix.display()))
         });
         relative.unwrap_or_else(|| path.display().to_string())
     }
 
+    /// Reads the ignore file at `path`, if it exists, and appends it to `files`.
     fn load(
         &mut self,
         path: &Path,
@@ -163,7 +180,8 @@ impl Walk<'_> {
         files: &mut Vec<Rc<IgnoreFile>>,
     ) -> Result<(), Error> {
         if let Some(mut file) = IgnoreFile::read(path, base, &self.name(path))? {
-            // The global file is loaded once for each repository.
+            // The global excludes file is loaded again for each repository, so drop repeated
+            // warnings.
             file.warnings.retain(|warning| !self.selection.warnings.contains(warning));
             self.selection.warnings.append(&mut file.warnings);
             files.push(Rc::new(file));
@@ -171,22 +189,23 @@ impl Walk<'_> {
         Ok(())
     }
 
+    /// Switches `scope` to the tracked files and exclude files of the repository at `work_tree`.
     fn enter_repository(
         &mut self,
-        top: &Path,
+        work_tree: &Path,
         directory: &Path,
         scope: &mut Scope,
     ) -> Result<(), Error> {
-        let Repository { tracked, exclude_files } = Repository::read(top, directory);
+        let Repository { tracked, exclude_files } = Repository::read(work_tree, directory);
         if tracked.is_none() {
-            self.unlisted.push(top.to_path_buf());
+            self.unlisted.push(work_tree.to_path_buf());
         }
         scope.tracked = Rc::new(tracked.unwrap_or_default());
-        // The rules of a repository end at its submodules.
+        // The ignore rules of a repository do not apply inside its submodules.
         if self.in_repository {
             scope.git.clear();
         }
-        exclude_files.iter().try_for_each(|path| self.load(path, top, &mut scope.git))
+        exclude_files.iter().try_for_each(|path| self.load(path, work_tree, &mut scope.git))
     }
 
     fn directory(&mut self, directory: &Path, mut scope: Scope) -> Result<(), Error> {
@@ -225,7 +244,8 @@ impl Walk<'_> {
         if let Some(exclusion) = exclusion {
             return self.excluded(entry, is_dir, exclusion, scope);
         }
-        self.add(entry, rule.as_ref().is_some_and(|rule| rule.is_literal))?;
+        let is_explicitly_included = rule.as_ref().is_some_and(|rule| rule.is_literal);
+        self.add(entry, is_explicitly_included)?;
         self.effective.extend(rule.map(|rule| rule.source));
         if is_dir {
             self.directory(&path, Scope { inherited: None, ..scope.clone() })
@@ -234,7 +254,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Records an excluded entry, and uploads the files in it that are tracked or included.
+    /// Records an excluded entry. If it is a directory, still selects the files in it that git
+    /// tracks or that `.yardignore` includes.
     fn excluded(
         &mut self,
         entry: &DirEntry,
@@ -243,83 +264,112 @@ impl Walk<'_> {
         scope: &Scope,
     ) -> Result<(), Error> {
         let path = entry.path();
-        let has_tracked = scope.tracked.contains(&path) || is_dir && scope.tracked.any_below(&path);
-        let before = self.selection.selected.len();
-        let listed = self.selection.excluded.len();
-        let is_always = exclusion.reason == ALWAYS;
-        let may_include = |file: &Rc<IgnoreFile>| !is_always && file.may_include_below(&path);
-        if is_dir && (has_tracked && !exclusion.overrides_git || scope.yard.iter().any(may_include))
+        let has_tracked_files =
+            scope.tracked.contains(&path) || is_dir && scope.tracked.any_below(&path);
+        let selected_start = self.selection.selected.len();
+        let excluded_start = self.selection.excluded.len();
+        let is_always_excluded = exclusion.reason == ALWAYS;
+        let may_include =
+            |file: &Rc<IgnoreFile>| !is_always_excluded && file.may_include_below(&path);
+        if is_dir
+            && (has_tracked_files && !exclusion.overrides_git || scope.yard.iter().any(may_include))
         {
             self.directory(&path, Scope { inherited: Some(exclusion.clone()), ..scope.clone() })?;
         }
-        let partial = self.selection.selected.len() > before;
-        if partial {
-            self.add(entry, false)?;
+        let is_partial = self.selection.selected.len() > selected_start;
+        if is_partial {
+            let is_explicitly_included = false;
+            self.add(entry, is_explicitly_included)?;
         }
-        let tracked = has_tracked && exclusion.overrides_git;
-        // The line for an excluded directory covers its contents.
-        let is_covered = |outer: &Exclusion| outer.overrides_git || !tracked;
+        let overrides_tracked = has_tracked_files && exclusion.overrides_git;
+        // The record of an excluded ancestor covers this entry, unless only this entry's exclusion
+        // overrides git.
+        let is_covered = |outer: &Exclusion| outer.overrides_git || !overrides_tracked;
         if scope.inherited.as_ref().is_some_and(is_covered) {
             return Ok(());
         }
-        if is_dir && !is_always && scope.yard.iter().any(|file| file.includes_by_name()) {
+        if is_dir && !is_always_excluded && scope.yard.iter().any(|file| file.includes_by_name()) {
             self.to_search.push_back((path.clone(), scope.yard.clone()));
         }
-        if !partial || !self.is_accounted_for(before, listed) {
+        if !is_partial || !self.is_accounted_for(selected_start, excluded_start) {
             let path = self.shown(&path, is_dir);
-            let excluded = Excluded { path, reason: exclusion.reason, tracked, partial };
+            let excluded = Excluded {
+                path,
+                reason: exclusion.reason,
+                tracked: overrides_tracked,
+                partial: is_partial,
+            };
             self.selection.excluded.push(excluded);
         }
         Ok(())
     }
 
-    /// Whether `found[from..]`, a directory and its uploaded contents, and `excluded[listed..]`
-    /// are all that the directory has.
-    fn is_accounted_for(&self, from: usize, listed: usize) -> bool {
-        let selected = &self.selection.selected[from..];
-        let excluded = self.selection.excluded[listed..].iter().filter(|one| !one.partial);
-        let known = selected.len() + excluded.count();
-        let count = |one: &SelectedEntry| {
-            let entries = std::fs::read_dir(self.root.join(&one.path));
-            entries.map_or(0, |entries| entries.take(known).count())
+    /// Whether every entry below a partly uploaded directory is either selected or recorded as
+    /// excluded, so that the directory needs no record of its own. `selected[selected_start..]` is
+    /// the directory with its uploaded contents, and `excluded[excluded_start..]` has the
+    /// exclusions inside it.
+    fn is_accounted_for(&self, selected_start: usize, excluded_start: usize) -> bool {
+        let selected = &self.selection.selected[selected_start..];
+        let excluded =
+            self.selection.excluded[excluded_start..].iter().filter(|excluded| !excluded.partial);
+        let recorded_count = selected.len() + excluded.count();
+        let count_children = |directory: &SelectedEntry| {
+            let entries = std::fs::read_dir(self.root.join(&directory.path));
+            entries.map_or(0, |entries| entries.take(recorded_count).count())
         };
-        selected.iter().filter(|one| one.metadata.is_dir()).map(count).sum::<usize>() < known
+        let directories = selected.iter().filter(|entry| entry.metadata.is_dir());
+        // The comparison is strict because `recorded_count` includes the directory itself.
+        directories.map(count_children).sum::<usize>() < recorded_count
     }
 
-    fn add(&mut self, entry: &DirEntry, is_requested: bool) -> Result<(), Error> {
+    fn add(&mut self, entry: &DirEntry, is_explicitly_included: bool) -> Result<(), Error> {
         let path = entry.path();
         let metadata = entry.metadata().map_err(|error| unreadable(&path, &error))?;
         let path = path.strip_prefix(self.root).unwrap_or(&path).to_path_buf();
-        self.selection.selected.push(SelectedEntry { path, metadata, is_requested });
+        self.selection.selected.push(SelectedEntry {
+            path,
+            metadata,
+            is_requested: is_explicitly_included,
+        });
         Ok(())
     }
 
+    /// The displayed path, with a trailing `/` for a directory.
     fn shown(&self, path: &Path, is_dir: bool) -> String {
         format!("{}{}", self.name(path), if is_dir { "/" } else { "" })
     }
 
+    /// Warns if git could not list a repository's tracked files, and git's rules have excluded
+    /// files that might be tracked.
     fn warn_of_unlisted(&mut self) {
-        let by_git = |one: &Excluded| one.reason != ALWAYS && !one.reason.contains(YARDIGNORE);
-        let Some(top) = self.unlisted.first() else { return };
-        if self.selection.excluded.iter().any(by_git) {
+        let is_excluded_by_git = |excluded: &Excluded| {
+            excluded.reason != ALWAYS && !excluded.reason.contains(YARDIGNORE)
+        };
+        let Some(work_tree) = self.unlisted.first() else { return };
+        if self.selection.excluded.iter().any(is_excluded_by_git) {
             self.selection.warnings.push(format!(
                 "code: cannot list the files that git tracks in {}, so tracked files that match \
                  .gitignore are not uploaded\n  fix: make `git ls-files` work there",
-                top.display()
+                work_tree.display()
             ));
         }
     }
 
     /// Warns about `!NAME` lines that match only inside excluded directories.
     fn warn_of_ineffective_includes(&mut self) {
-        let mut budget = SEARCHED_MAX;
+        let mut remaining_entries = SEARCHED_MAX;
         while let Some((directory, files)) = self.to_search.pop_front() {
             let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
-            for entry in entries.take(budget) {
-                budget -= 1;
+            for entry in entries.take(remaining_entries) {
+                remaining_entries -= 1;
                 let path = entry.path();
-                let is_dir = entry.file_type().is_ok_and(|it| it.is_dir());
-                let rule = files.iter().rev().find_map(|file| file.rule(&path, is_dir, false));
+                let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                // Find the rule that would apply if the directory were not excluded.
+                let is_inside_excluded = false;
+                let rule = files
+                    .iter()
+                    .rev()
+                    .find_map(|file| file.rule(&path, is_dir, is_inside_excluded));
                 match rule.filter(|rule| rule.includes) {
                     Some(Rule { source, .. }) if !self.effective.contains(&source) => {
                         let name = self.name(&path);
@@ -333,7 +383,7 @@ impl Walk<'_> {
                     _ => {}
                 }
             }
-            if budget == 0 {
+            if remaining_entries == 0 {
                 return;
             }
         }

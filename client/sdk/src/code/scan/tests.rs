@@ -1,4 +1,4 @@
-//! Which files are uploaded, with real directories and real git.
+//! Tests which files are uploaded, with real directories and the real `git` program.
 
 use super::*;
 use std::process::Command;
@@ -7,7 +7,7 @@ fn scanned(root: &Path) -> CodeBundle {
     scan(root, &GeneratedFiles::new()).unwrap()
 }
 
-/// The uploaded files and symlinks.
+/// The paths of the uploaded files and symlinks, separated by spaces.
 fn files(bundle: &CodeBundle) -> String {
     let files = bundle.manifest.entries().iter().filter(|entry| entry.kind != Kind::Directory);
     files.map(|entry| String::from_utf8_lossy(&entry.path)).collect::<Vec<_>>().join(" ")
@@ -21,6 +21,7 @@ fn write(root: &Path, files: &[(&str, &str)]) {
     }
 }
 
+/// Creates an empty file for each of the space-separated names.
 fn touch(root: &Path, names: &str) {
     names.split(' ').for_each(|name| write(root, &[(name, "")]));
 }
@@ -31,12 +32,20 @@ fn directory(files: &[(&str, &str)]) -> tempfile::TempDir {
     root
 }
 
-fn git(root: &Path, line: &str) -> String {
-    let own = ["-c", "user.name=a", "-c", "user.email=a@b"];
-    let ran = Command::new("git").args(own).args(line.split(' ')).current_dir(root).output();
-    let ran = ran.unwrap();
-    assert!(ran.status.success(), "git {line}: {}", String::from_utf8_lossy(&ran.stderr));
-    String::from_utf8(ran.stdout).unwrap()
+fn git(root: &Path, arguments: &str) -> String {
+    let author = ["-c", "user.name=a", "-c", "user.email=a@b"];
+    let output = Command::new("git")
+        .args(author)
+        .args(arguments.split(' '))
+        .current_dir(root)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "git {arguments}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
@@ -51,8 +60,10 @@ fn yardignore_takes_precedence_over_gitignore() {
     std::os::unix::fs::symlink("data/a", root.path().join("input")).unwrap();
     let bundle = scanned(root.path());
     assert_eq!(files(&bundle), ".env .gitignore .yardignore away input lib/a.py small.ckpt");
+    // Each symlink gets a warning, since its target is not uploaded.
     assert_eq!(bundle.warnings.len(), 2, "{:?}", bundle.warnings);
-    assert_eq!((bundle.code.files, bundle.code.bytes), (8, 31));
+    assert_eq!(bundle.code.files, 8, "the directory `lib` counts too");
+    assert_eq!(bundle.code.bytes, 31);
     assert_eq!(
         bundle.summary().unwrap(),
         "left out of the code: data/ (.gitignore:2), notes (.yardignore:2), \
@@ -63,11 +74,12 @@ fn yardignore_takes_precedence_over_gitignore() {
 #[test]
 fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
     let root = directory(&[(".gitignore", "data/\n*.bin\nvendor/\n")]);
-    let (root, module) = (root.path(), root.path().join("vendor/lib"));
+    let root = root.path();
+    let submodule = root.join("vendor/lib");
     touch(root, "data/labels data/big src/data/__init__.py src/a.bin src/b.bin");
-    write(&module, &[(".gitignore", "*.txt"), ("kept.txt", ""), ("log.txt", ""), ("c.bin", "")]);
-    for line in ["init -q", "add -f kept.txt", "commit -qm a"] {
-        git(&module, line);
+    write(&submodule, &[(".gitignore", "*.txt"), ("kept.txt", ""), ("log.txt", ""), ("c.bin", "")]);
+    for arguments in ["init -q", "add -f kept.txt", "commit -qm a"] {
+        git(&submodule, arguments);
     }
     git(root, "init -q");
     git(root, "add -f data/labels src/data src/a.bin vendor/lib");
@@ -83,9 +95,12 @@ fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
          vendor/lib/log.txt (vendor/lib/.gitignore:1)"
     );
 
-    let below = scanned(&root.join("src"));
-    assert_eq!(files(&below), "a.bin data/__init__.py");
-    assert_eq!(below.summary().unwrap(), "left out of the code: b.bin (../.gitignore:2)");
+    let subdirectory_bundle = scanned(&root.join("src"));
+    assert_eq!(files(&subdirectory_bundle), "a.bin data/__init__.py");
+    assert_eq!(
+        subdirectory_bundle.summary().unwrap(),
+        "left out of the code: b.bin (../.gitignore:2)"
+    );
 
     write(root, &[(".yardignore", "labels\nsrc/\nvendor\n")]);
     let bundle = scanned(root);
@@ -149,57 +164,61 @@ fn credentials_get_a_warning_unless_yardignore_names_them() {
 fn the_revision_is_marked_if_the_upload_differs_from_it() {
     let root = directory(&[("a", "1"), (".gitignore", "out")]);
     let root = root.path();
-    for line in ["init -q", "add .", "commit -qm a"] {
-        git(root, line);
+    for arguments in ["init -q", "add .", "commit -qm a"] {
+        git(root, arguments);
     }
     let revision = || {
         let bundle = scanned(root);
-        let omits = bundle.excluded.iter().any(|one| one.tracked);
+        let omits_tracked = bundle.excluded.iter().any(|exclusion| exclusion.tracked);
         let timeout = Duration::from_secs(60);
-        Revision::start(root).unwrap().finish(&bundle.manifest, omits, timeout).unwrap()
+        Revision::start(root).unwrap().finish(&bundle.manifest, omits_tracked, timeout).unwrap()
     };
-    let clean = revision();
-    assert_eq!(clean.len(), 40);
+    let clean_revision = revision();
+    assert_eq!(clean_revision.len(), 40);
     write(root, &[("out", "2")]);
-    assert_eq!(revision(), clean, "the file is not uploaded");
-    // Git would lock the index to record the new time, and leave the lock behind if it is killed.
-    let index = || std::fs::read(root.join(".git/index")).unwrap();
-    let before = index();
+    assert_eq!(revision(), clean_revision, "the file is not uploaded");
+    // A plain `git status` would lock the index to record the file's new mtime, and leave the lock
+    // behind if it were killed. So the index must stay unchanged.
+    let read_index = || std::fs::read(root.join(".git/index")).unwrap();
+    let original_index = read_index();
     let file = std::fs::File::open(root.join("a")).unwrap();
     file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
-    assert_eq!(revision(), clean, "only the time has changed");
-    assert!(index() == before, "the index was written");
+    assert_eq!(revision(), clean_revision, "only the time has changed");
+    assert!(read_index() == original_index, "git must not write the index");
     for (name, text) in [("new", "2"), (".yardignore", "a\n.yardignore"), ("a", "2")] {
         write(root, &[(name, text)]);
-        assert_eq!(revision(), format!("{clean}+"), "{name}");
+        assert_eq!(revision(), format!("{clean_revision}+"), "{name}");
         std::fs::remove_file(root.join(name)).unwrap();
     }
 }
 
 #[test]
 fn links_within_the_directory_are_no_matter() {
-    let leads = |path: &str, to: &str| target(Path::new(path), Path::new(to)).is_none();
-    assert!(!leads("a/b", "../c") && !leads("a", "./b/../c"));
-    assert!(leads("a", "../c") && leads("a/b", "../../c") && leads("a", "/etc"));
+    let leads_outside =
+        |path: &str, link_text: &str| target(Path::new(path), Path::new(link_text)).is_none();
+    assert!(!leads_outside("a/b", "../c") && !leads_outside("a", "./b/../c"));
+    assert!(
+        leads_outside("a", "../c") && leads_outside("a/b", "../../c") && leads_outside("a", "/etc")
+    );
 }
 
 #[test]
 fn a_file_that_did_not_change_is_not_read_again() {
     let root = directory(&[("a", "1")]);
-    let at = root.path().join("a");
-    let place = root.path().join("known");
-    let content = || hash_file(&at);
-    let mut known = HashCache::load(Some(place.clone()));
-    let metadata = at.metadata().unwrap();
-    let first = known.content(b"a", &metadata, content).unwrap();
-    known.save();
-    // It was changed just now: whatever was kept, it is read.
-    let mut known = HashCache::load(Some(place));
-    let mut reads = 0;
-    let counted = || {
-        reads += 1;
-        content()
+    let path = root.path().join("a");
+    let cache_path = root.path().join("known");
+    let hash = || hash_file(&path);
+    let mut cache = HashCache::load(Some(cache_path.clone()));
+    let metadata = path.metadata().unwrap();
+    let first_hash = cache.content(b"a", &metadata, hash).unwrap();
+    cache.save();
+    // The file was modified just now, so its hash was not cached.
+    let mut cache = HashCache::load(Some(cache_path));
+    let mut read_count = 0;
+    let counting_hash = || {
+        read_count += 1;
+        hash()
     };
-    assert_eq!(known.content(b"a", &metadata, counted).unwrap(), first);
-    assert_eq!(reads, 1);
+    assert_eq!(cache.content(b"a", &metadata, counting_hash).unwrap(), first_hash);
+    assert_eq!(read_count, 1);
 }
