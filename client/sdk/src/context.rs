@@ -1,7 +1,7 @@
-//! Contexts: the clusters that this machine knows, and the identity for each.
+//! Contexts: the clusters that the user has logged in to, and the user's identity in each.
 //!
-//! They stand in `~/.config/yard/config.toml`. Keys lie beside it in a folder of each context,
-//! closed to others.
+//! Contexts are stored in `~/.config/yard/config.toml`. The keys of a context are stored in the
+//! private directory `contexts/NAME` next to that file.
 
 use crate::error::{Error, ErrorKind};
 use serde::Serialize;
@@ -14,10 +14,10 @@ use yard_runtime::config::{self, ConfigError};
 use yard_runtime::files;
 use yard_runtime::identity::{IDENTITY_FILE, Identity, TRUST_FILE};
 
-/// Clusters that one user knows.
+/// The maximum number of contexts of one user.
 const CONTEXTS_MAX: usize = 1_000;
 
-/// What of the environment matters.
+/// The environment variables that locate the user's files and select a context.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
     /// `HOME`.
@@ -33,45 +33,46 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// That of this process.
+    /// Reads the variables of this process. An empty variable counts as unset.
     pub fn of_process() -> Environment {
-        let text = |name| std::env::var(name).ok().filter(|text| !text.is_empty());
+        let non_empty_var = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         Environment {
-            home: text("HOME").map(PathBuf::from),
-            config_home: text("XDG_CONFIG_HOME").map(PathBuf::from),
-            data_home: text("XDG_DATA_HOME").map(PathBuf::from),
-            context: text("YARD_CONTEXT"),
-            address: text("YARD_ADDR"),
+            home: non_empty_var("HOME").map(PathBuf::from),
+            config_home: non_empty_var("XDG_CONFIG_HOME").map(PathBuf::from),
+            data_home: non_empty_var("XDG_DATA_HOME").map(PathBuf::from),
+            context: non_empty_var("YARD_CONTEXT"),
+            address: non_empty_var("YARD_ADDR"),
         }
     }
 
-    /// The folder with everything that `yard` keeps for its user.
+    /// The user's configuration directory for `yard`, by default `~/.config/yard`.
     ///
     /// # Errors
     /// If neither `HOME` nor `XDG_CONFIG_HOME` is set.
     pub fn folder(&self) -> Result<PathBuf, Error> {
-        let base = self.config_home.clone();
-        let base = base.or_else(|| self.home.as_ref().map(|home| home.join(".config")));
+        let config_home = self.config_home.clone();
+        let config_home =
+            config_home.or_else(|| self.home.as_ref().map(|home| home.join(".config")));
         let fix = "set HOME, or XDG_CONFIG_HOME";
-        Ok(base
+        Ok(config_home
             .ok_or_else(|| Error::invalid("cannot determine the home directory", fix))?
             .join("yard"))
     }
 }
 
-/// A cluster, and who the user is there.
+/// A cluster's addresses, and the user's identity in that cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Context {
-    /// `HOST:PORT` of coordinators.
+    /// The `HOST:PORT` addresses of coordinators.
     pub addresses: Vec<String>,
-    /// The CAs of the cluster.
+    /// The path of the cluster's CA certificates.
     pub ca: PathBuf,
-    /// Certificate and key of the user, in one file that is closed to others.
+    /// The path of the private file that holds the user's certificate and key.
     pub identity: PathBuf,
 }
 
 impl Context {
-    /// Reads who the user is.
+    /// Reads the user's certificate and key, and the cluster's CA certificates.
     ///
     /// # Errors
     /// If the certificate, the key or the CAs cannot be read.
@@ -80,34 +81,36 @@ impl Context {
         Identity::load_files(&self.ca, &self.identity).map_err(|error| Error::local(&error, fix))
     }
 
-    /// Options for a client of its cluster. Cached members are tried before the addresses of the
-    /// context, unless `addresses_only` is set. For `on_wait`, see [`Options::on_wait`].
+    /// The options for a client of this cluster. Cached coordinator addresses are tried before the
+    /// context's addresses, or not at all if `addresses_only` is set. For `on_wait`, see
+    /// [`Options::on_wait`].
     pub fn options(&self, identity: Identity, addresses_only: bool, on_wait: fn(&str)) -> Options {
         let roster = self.identity.parent().and_then(crate::members::load);
-        // Whoever is named may be of a life that is over.
-        let life = roster.as_ref().map_or(0, |roster| roster.life);
+        // The cached incarnation applies even with `addresses_only`: a given address may lead to a
+        // coordinator from before a restore.
+        let incarnation = roster.as_ref().map_or(0, |roster| roster.life);
         let members_index = roster.as_ref().map_or(0, |roster| roster.index);
         let roster = roster.filter(|_| !addresses_only);
         let addresses = crate::members::merged(roster.as_ref(), &self.addresses);
-        Options { members_index, life, on_wait, ..Options::new(addresses, identity) }
+        Options { members_index, life: incarnation, on_wait, ..Options::new(addresses, identity) }
     }
 }
 
 /// The context that [`Contexts::choose`] selected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectedContext {
-    /// Its name.
+    /// The name of the context.
     pub name: String,
     /// The context, with the addresses that the caller or `YARD_ADDR` gave, if any.
     pub context: Context,
-    /// Whether addresses were given, so that cached members are not tried.
+    /// Whether addresses were given, in which case cached coordinator addresses are not tried.
     pub addresses_only: bool,
 }
 
 /// All contexts of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Contexts {
-    /// The one that is used when nobody says otherwise.
+    /// The name of the context that is used if neither a flag nor `YARD_CONTEXT` selects one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     /// The contexts by name.
@@ -115,18 +118,19 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// Reads the contexts below a folder; none when there is no file.
+    /// Reads the contexts from `config.toml` in `directory`. If the file does not exist, there are
+    /// no contexts.
     ///
     /// # Errors
     /// If the file cannot be read or is invalid.
-    pub fn load(folder: &Path) -> Result<Contexts, Error> {
-        let path = folder.join("config.toml");
+    pub fn load(directory: &Path) -> Result<Contexts, Error> {
+        let path = directory.join("config.toml");
         if !path.exists() {
             return Ok(Contexts::default());
         }
-        let read = |text: &mut config::Section<'_>| {
-            let current = text.optional("current", "the name of a context, in quotes");
-            let contexts = text.named("contexts", CONTEXTS_MAX, |name, section| {
+        let parse_contexts = |root_section: &mut config::Section<'_>| {
+            let current = root_section.optional("current", "the name of a context, in quotes");
+            let contexts = root_section.named("contexts", CONTEXTS_MAX, |name, section| {
                 let addresses = section.list("addresses", VOTERS_MAX, "\"HOST:PORT\"");
                 let ca = section.required("ca", "the path of the CA certificates");
                 let identity = section.required("identity", "the path of the certificate and key");
@@ -135,7 +139,7 @@ impl Contexts {
             let contexts: Option<BTreeMap<String, Context>> = contexts.into_iter().collect();
             Some(Contexts { current, contexts: contexts? })
         };
-        config::read(&path, read).map_err(|error: ConfigError| {
+        config::read(&path, parse_contexts).map_err(|error: ConfigError| {
             Error::new(
                 ErrorKind::Invalid,
                 crate::error::chain(&error),
@@ -144,56 +148,61 @@ impl Contexts {
         })
     }
 
-    /// Writes the contexts below a folder.
+    /// Writes the contexts to `config.toml` in `directory`.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn save(&self, folder: &Path) -> Result<(), Error> {
-        let failed = |error: &dyn std::error::Error| Error::local(error, "");
-        files::private_folder(folder).map_err(|error| failed(&error))?;
-        let text = toml::to_string(self).map_err(|error| failed(&error))?;
-        let path = folder.join("config.toml");
-        files::write_durably(&path, text.as_bytes(), files::PRIVATE).map_err(|error| failed(&error))
+    pub fn save(&self, directory: &Path) -> Result<(), Error> {
+        let local_error = |error: &dyn std::error::Error| Error::local(error, "");
+        files::private_folder(directory).map_err(|error| local_error(&error))?;
+        let text = toml::to_string(self).map_err(|error| local_error(&error))?;
+        let path = directory.join("config.toml");
+        files::write_durably(&path, text.as_bytes(), files::PRIVATE)
+            .map_err(|error| local_error(&error))
     }
 
-    /// The context that flags and environment ask for, with its name. Addresses that are given
-    /// replace its own.
+    /// Selects the context that `context_flag` names, or else `YARD_CONTEXT`, or else the current
+    /// one. Addresses from `address_flag` or `YARD_ADDR` replace those of the context.
     ///
     /// # Errors
     /// If no context is selected, or the selected one does not exist.
     pub fn choose(
         &self,
-        flag: Option<&str>,
+        context_flag: Option<&str>,
         address_flag: Option<&str>,
         environment: &Environment,
     ) -> Result<SelectedContext, Error> {
-        let name = flag.or(environment.context.as_deref()).or(self.current.as_deref());
+        let name = context_flag.or(environment.context.as_deref()).or(self.current.as_deref());
         let fix = "log in with `yard login HOST:PORT TOKEN`, or start a cluster of your own with \
                     `yard dev`";
-        let nowhere =
+        let not_configured =
             || Error::new(ErrorKind::Unreachable, "no cluster is configured on this machine", fix);
-        let name = name.ok_or_else(nowhere)?;
+        let name = name.ok_or_else(not_configured)?;
         let mut context = self.contexts.get(name).cloned().ok_or_else(|| self.unknown(name))?;
-        let addresses = address_flag.or(environment.address.as_deref());
-        if let Some(addresses) = addresses {
-            context.addresses = split_addresses(addresses);
+        let address_override = address_flag.or(environment.address.as_deref());
+        if let Some(address_override) = address_override {
+            context.addresses = split_addresses(address_override);
         }
-        Ok(SelectedContext { name: name.into(), context, addresses_only: addresses.is_some() })
+        Ok(SelectedContext {
+            name: name.into(),
+            context,
+            addresses_only: address_override.is_some(),
+        })
     }
 
-    /// Adds or replaces a context, whose identity lies in its folder, and makes it the current
-    /// one.
-    pub fn add(&mut self, folder: &Path, name: &str, addresses: Vec<String>) -> PathBuf {
-        let own = folder.join("contexts").join(name);
-        crate::members::forget(&own);
-        let ca = own.join(TRUST_FILE);
-        let identity = own.join(IDENTITY_FILE);
+    /// Adds or replaces a context, makes it the current one, and deletes its cached coordinator
+    /// addresses. Returns the context's directory, in which the caller must store the identity.
+    pub fn add(&mut self, config_directory: &Path, name: &str, addresses: Vec<String>) -> PathBuf {
+        let context_directory = config_directory.join("contexts").join(name);
+        crate::members::forget(&context_directory);
+        let ca = context_directory.join(TRUST_FILE);
+        let identity = context_directory.join(IDENTITY_FILE);
         self.contexts.insert(name.to_string(), Context { addresses, ca, identity });
         self.current = Some(name.to_string());
-        own
+        context_directory
     }
 
-    /// Forgets a context.
+    /// Removes a context and returns it. Its files are not deleted.
     pub fn remove(&mut self, name: &str) -> Option<Context> {
         if self.current.as_deref() == Some(name) {
             self.current = None;
@@ -214,23 +223,23 @@ impl Contexts {
     }
 
     fn unknown(&self, name: &str) -> Error {
-        let known: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
-        let nearest = yard_common::spec::nearest(name, known.iter().copied());
-        let fix = match (nearest, known.is_empty()) {
+        let known_names: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
+        let nearest = yard_common::spec::nearest(name, known_names.iter().copied());
+        let fix = match (nearest, known_names.is_empty()) {
             (Some(nearest), _) => format!("did you mean {nearest}?"),
-            (None, false) => format!("available contexts: {}", known.join(", ")),
+            (None, false) => format!("available contexts: {}", known_names.join(", ")),
             (None, true) => "log in with `yard login HOST:PORT TOKEN`".into(),
         };
         Error::new(ErrorKind::NotFound, format!("there is no context {name:?}"), fix)
     }
 }
 
-/// The addresses in `HOST:PORT,...`.
+/// Splits a comma-separated list of `HOST:PORT` addresses.
 pub(crate) fn split_addresses(list: &str) -> Vec<String> {
-    list.split(',').map(str::trim).filter(|one| !one.is_empty()).map(String::from).collect()
+    list.split(',').map(str::trim).filter(|address| !address.is_empty()).map(String::from).collect()
 }
 
-/// Checks the name of a new context: it becomes a folder.
+/// Validates the name of a new context, which also becomes the name of a directory.
 ///
 /// # Errors
 /// If the name is invalid.
@@ -250,42 +259,42 @@ mod tests {
         Environment { home: Some(home.to_path_buf()), ..Environment::default() }
     }
 
-    fn contexts(folder: &Path) -> Contexts {
+    fn contexts(directory: &Path) -> Contexts {
         let mut contexts = Contexts::default();
-        contexts.add(folder, "prod", vec!["10.0.0.1:7100".into(), "10.0.0.2:7100".into()]);
-        contexts.add(folder, "dev", vec!["127.0.0.1:7100".into()]);
+        contexts.add(directory, "prod", vec!["10.0.0.1:7100".into(), "10.0.0.2:7100".into()]);
+        contexts.add(directory, "dev", vec!["127.0.0.1:7100".into()]);
         contexts
     }
 
     #[test]
     fn contexts_read_back_and_are_private() {
         let home = tempfile::tempdir().unwrap();
-        let folder = environment(home.path()).folder().unwrap();
-        assert_eq!(Contexts::load(&folder).unwrap(), Contexts::default());
-        let written = contexts(&folder);
-        written.save(&folder).unwrap();
-        assert_eq!(Contexts::load(&folder).unwrap(), written);
+        let directory = environment(home.path()).folder().unwrap();
+        assert_eq!(Contexts::load(&directory).unwrap(), Contexts::default());
+        let saved_contexts = contexts(&directory);
+        saved_contexts.save(&directory).unwrap();
+        assert_eq!(Contexts::load(&directory).unwrap(), saved_contexts);
         use std::os::unix::fs::PermissionsExt;
-        let mode = std::fs::metadata(folder.join("config.toml")).unwrap().permissions().mode();
+        let mode = std::fs::metadata(directory.join("config.toml")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
     fn flags_go_before_environment_and_file() {
-        let folder = Path::new("/x");
-        let contexts = contexts(folder);
+        let directory = Path::new("/x");
+        let contexts = contexts(directory);
         let mut environment = Environment::default();
-        let name = |flag, environment: &Environment| {
+        let selected_name = |flag, environment: &Environment| {
             contexts.choose(flag, None, environment).unwrap().name
         };
-        assert_eq!(name(None, &environment), "dev");
+        assert_eq!(selected_name(None, &environment), "dev");
         environment.context = Some("prod".into());
-        assert_eq!(name(None, &environment), "prod");
-        assert_eq!(name(Some("dev"), &environment), "dev");
+        assert_eq!(selected_name(None, &environment), "prod");
+        assert_eq!(selected_name(Some("dev"), &environment), "dev");
         environment.address = Some("a:1, b:2,".into());
         let context = contexts.choose(None, None, &environment).unwrap().context;
         assert_eq!(context.addresses, ["a:1", "b:2"]);
-        assert_eq!(context.ca, folder.join("contexts/prod/ca.pem"));
+        assert_eq!(context.ca, directory.join("contexts/prod/ca.pem"));
         let context = contexts.choose(None, Some("c:3"), &environment).unwrap().context;
         assert_eq!(context.addresses, ["c:3"]);
     }
@@ -295,9 +304,10 @@ mod tests {
         let contexts = contexts(Path::new("/x"));
         let error = contexts.choose(Some("prd"), None, &Environment::default()).unwrap_err();
         assert_eq!((error.kind, error.fix.as_str()), (ErrorKind::NotFound, "did you mean prod?"));
-        let none = Contexts::default().choose(None, None, &Environment::default()).unwrap_err();
-        assert_eq!(none.kind, ErrorKind::Unreachable);
-        assert!(none.fix.contains("yard login"), "{none:?}");
+        let not_configured =
+            Contexts::default().choose(None, None, &Environment::default()).unwrap_err();
+        assert_eq!(not_configured.kind, ErrorKind::Unreachable);
+        assert!(not_configured.fix.contains("yard login"), "{not_configured:?}");
         assert!(check_name("../x").is_err() && check_name("prod").is_ok());
     }
 

@@ -1,4 +1,5 @@
-//! The credential of a service account, which replaces the contexts when the environment has one.
+//! The credential of a service account. If the environment provides one, it is used instead of the
+//! contexts.
 
 use crate::cluster::now_wall_ms;
 use crate::context::split_addresses;
@@ -9,21 +10,21 @@ use yard_client::Options;
 use yard_present::text;
 use yard_runtime::identity::{Credential, Peer};
 
-/// The variable with the text of a credential.
+/// The environment variable that holds a credential.
 const TEXT: &str = "YARD_CREDENTIAL";
-/// The variable with the path of a file that holds one.
+/// The environment variable that holds the path of a credential file.
 const FILE: &str = "YARD_CREDENTIAL_FILE";
-/// The fix for a credential that is damaged or expires.
+/// The fix for a credential that has expired or expires soon.
 const REPLACE: &str = "an admin creates a new one with `yard user credential NAME`";
 /// The fix if no coordinator is reachable with a credential.
 pub(crate) const UNREACHABLE_FIX: &str = "a credential has only the addresses of the coordinators \
     at its creation; if they were replaced, set YARD_ADDR=HOST:PORT, or have an admin create a new \
     one with `yard user credential NAME`; otherwise, check that they are running";
-/// How long before its expiry a credential causes a note, at most: 14 days.
+/// The note about a credential's expiry appears at most this long before the expiry: 14 days.
 const EXPIRY_NOTE_MS: u64 = 14 * 24 * 3_600_000;
 
-/// The client options for the credential in the environment, if it has one. `address` replaces the
-/// credential's addresses. For `on_wait`, see [`Options::on_wait`].
+/// The client options for the credential in the environment, or `None` if there is no credential.
+/// `address` replaces the credential's addresses. For `on_wait`, see [`Options::on_wait`].
 ///
 /// # Errors
 /// If both variables are set, or the credential is empty, unreadable, damaged or expired.
@@ -45,14 +46,16 @@ pub(crate) fn is_set() -> bool {
     [TEXT, FILE].into_iter().any(|variable| std::env::var_os(variable).is_some())
 }
 
-/// A note about a credential in the last quarter of its lifetime, and within its last 14 days.
+/// A note about the upcoming expiry, if the credential is both in the last quarter of its lifetime
+/// and within its last 14 days.
 pub(crate) fn expiry_note(peer: &Peer, now_wall_ms: u64) -> Option<String> {
-    let life_ms = peer.not_after_wall_ms.saturating_sub(peer.issued_wall_ms());
-    let left_ms = peer.not_after_wall_ms.saturating_sub(now_wall_ms);
-    (left_ms < EXPIRY_NOTE_MS.min(life_ms / 4))
-        .then(|| format!("the credential expires in {}; {REPLACE}", text::duration(left_ms)))
+    let lifetime_ms = peer.not_after_wall_ms.saturating_sub(peer.issued_wall_ms());
+    let remaining_ms = peer.not_after_wall_ms.saturating_sub(now_wall_ms);
+    (remaining_ms < EXPIRY_NOTE_MS.min(lifetime_ms / 4))
+        .then(|| format!("the credential expires in {}; {REPLACE}", text::duration(remaining_ms)))
 }
 
+/// Loads the credential, given the values of the two environment variables.
 fn read(text: Option<OsString>, file: Option<OsString>) -> Result<Option<Credential>, Error> {
     let (variable, value) = match (text, file) {
         (None, None) => return Ok(None),
@@ -62,16 +65,18 @@ fn read(text: Option<OsString>, file: Option<OsString>) -> Result<Option<Credent
             return Err(Error::invalid(format!("both {TEXT} and {FILE} are set"), "unset one"));
         }
     };
-    // CI systems pass a missing secret as an empty variable. A context might be another user's.
+    // CI systems pass a missing secret as an empty variable. Do not fall back to a context, which
+    // might belong to another user.
     if value.is_empty() {
         let fix = "check that the CI job has access to the secret, or unset the variable";
         return Err(Error::invalid(format!("{variable} is empty"), fix));
     }
-    let is_text = value.as_encoded_bytes().trim_ascii_start().starts_with(b"yard-credential-");
+    let has_credential_prefix =
+        value.as_encoded_bytes().trim_ascii_start().starts_with(b"yard-credential-");
     let credential = match variable {
         TEXT => Credential::parse(&value.to_string_lossy()),
-        // An error about the file would print the key.
-        _ if is_text && value.len() > usize::from(u8::MAX) => {
+        // The value is a credential, not a path: a "cannot open" error would print its key.
+        _ if has_credential_prefix && value.len() > usize::from(u8::MAX) => {
             let message = format!("{FILE} contains a credential instead of a path");
             return Err(Error::invalid(message, format!("set {TEXT} instead")));
         }
@@ -110,17 +115,17 @@ mod tests {
     #[test]
     fn a_credential_announces_its_expiry() {
         const DAY_MS: u64 = 24 * 3_600_000;
-        let notes = |life_days: u64, day: u64| {
+        let has_note = |lifetime_days: u64, age_days: u64| {
             let peer = Peer {
                 principal: Principal::User(PrincipalId(1)),
                 cluster: ClusterId::from_u128(1),
                 serial: Vec::new(),
                 not_before_wall_ms: 0,
-                not_after_wall_ms: life_days * DAY_MS,
+                not_after_wall_ms: lifetime_days * DAY_MS,
             };
-            expiry_note(&peer, day * DAY_MS).is_some()
+            expiry_note(&peer, age_days * DAY_MS).is_some()
         };
-        assert!(!notes(90, 75) && notes(90, 77));
-        assert!(!notes(8, 5) && notes(8, 7));
+        assert!(!has_note(90, 75) && has_note(90, 77));
+        assert!(!has_note(8, 5) && has_note(8, 7));
     }
 }

@@ -1,8 +1,9 @@
-//! From files, scripts, commands and flags to the text of one job.
+//! Builds a job's spec from a job file, a script or a command, and from flags.
 //!
-//! Everything is checked here first, so that a bad job file gets every problem at once, with its
-//! lines, and nothing is sent. What is sent is the canonical form. What a cluster can do, only the
-//! cluster knows: so a job is read once, and may be checked twice.
+//! The client validates the job before it sends anything, so that all problems of a job file are
+//! reported together, with their source lines. It then sends the canonical form of the spec.
+//! Reading and checking are separate steps, because an invalid job is checked a second time against
+//! the features that the cluster supports.
 
 use crate::code::GeneratedFiles;
 use crate::error::Error;
@@ -33,9 +34,10 @@ mod terminal;
 pub use rows::ROWS_DIRECTORY;
 pub use source::{JobFields, JobSource};
 
-/// What sets the fields that a job takes along from where it is submitted.
+/// The origin that is shown for field values taken from the submitter's directory or environment.
 const HERE: &str = "where it is submitted";
-/// Variables that a job in an image inherits only by their names.
+/// Variables that hold paths on the submitter's machine. A job with an image does not inherit them
+/// through `inherit_env: all`.
 const OF_MACHINE: [&str; 8] = [
     "PATH",
     "LD_LIBRARY_PATH",
@@ -47,54 +49,57 @@ const OF_MACHINE: [&str; 8] = [
     "CUDA_HOME",
 ];
 
-/// A job that was read, and not checked yet.
+/// A job that has been read, but not yet validated.
 #[derive(Clone, Debug)]
 pub struct UncheckedJob {
     draft: Draft,
-    /// What was read of the file.
+    /// The content of the job file or script, for quoting its lines in errors.
     text: Option<String>,
     is_script: bool,
     file_name: String,
     context: SubmitContext,
-    /// The directory of submission, if the job starts there.
+    /// The directory of submission if the job starts there, and otherwise empty.
     submit_dir: String,
-    /// Whether the command line says which files travel with it, and not the job file.
+    /// Whether `code` was set on the command line. Its path is then relative to the current
+    /// directory instead of the job file.
     is_code_from_here: bool,
-    /// The rows of `--rows-per-task`.
+    /// The files that `--rows-per-task` and `--attach` add to the upload.
     grouped: rows::Grouped,
-    /// With `--pty`: the command that the job runs while its own runs on the terminal.
+    /// With `--pty`: the command that keeps the job running while the job's original command runs
+    /// in an exec session.
     holder: Option<Vec<String>>,
 }
 
 /// A job that is ready to be sent.
 #[derive(Clone, Debug)]
 pub struct PreparedJob {
-    /// The job.
+    /// The validated spec.
     pub spec: JobSpec,
-    /// The same with every default, and where each value came from.
+    /// The spec as text, with all defaults filled in and the origin of each value.
     pub resolved: String,
-    /// The name of the file, for messages.
+    /// The name of the job file or script, for messages.
     pub file_name: String,
-    /// The directory of submission, if the job starts there.
+    /// The directory of submission if the job starts there, and otherwise empty.
     pub submit_dir: String,
-    /// What the user should know.
+    /// Warnings for the user.
     pub warnings: Vec<String>,
-    /// The directory whose files travel with it; none: none do.
+    /// The local directory that is uploaded as the job's code, if any.
     pub code: Option<PathBuf>,
-    /// Files that are added to its upload.
+    /// In-memory files that are added to the upload.
     pub generated: GeneratedFiles,
-    /// With `--pty`: the program that runs on the terminal.
+    /// With `--pty`: the program and arguments to run on the user's terminal. Otherwise empty.
     pub on_terminal: Vec<String>,
-    /// Variables that it has got here, and would not have with an image.
+    /// The names of the variables that the client added and that refer to the submitter's machine.
+    /// The coordinator drops them if the job gets its pool's image.
     pub env_of_machine: Vec<String>,
-    /// What it was made of.
+    /// The job before validation, so that it can be checked again.
     pub unchecked: UncheckedJob,
-    /// Whether it says which isolation it wants.
+    /// Whether the job sets its isolation class explicitly.
     names_isolation: bool,
 }
 
 impl PreparedJob {
-    /// The job as it is sent.
+    /// The canonical JSON that is sent to the coordinator.
     pub fn text(&self) -> String {
         if self.names_isolation { self.spec.to_json_with_class() } else { self.spec.to_json() }
     }
@@ -123,7 +128,7 @@ pub fn read(source: &JobSource) -> Result<UncheckedJob, Error> {
     read_with(source, |path| input::read(path, JOB_FILE_BYTES_MAX))
 }
 
-/// Reads a job; `load` returns the content of its job file and of its file of parameters.
+/// Like [`read`], but calls `load` for the content of the job file and of the parameter file.
 ///
 /// # Errors
 /// If a file cannot be read, or the arguments are inconsistent.
@@ -137,34 +142,36 @@ pub fn read_with(
         .within(SubmitContext::here())
 }
 
-/// The part without files: `content` is that of the job file; `rows` reads a file of parameters.
+/// Builds the draft without direct file access. `content` is the content of the job file, and
+/// `load_rows` reads the parameter file.
 fn assemble(
     source: &JobSource,
     content: Option<&[u8]>,
-    rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
+    load_rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
 ) -> Result<UncheckedJob, Error> {
     let file_name = source.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
-    let name = name_of(&file_name);
-    // From here on it is UTF-8. What is no text stays as it is, and is refused with its place.
+    let display_name = name_of(&file_name);
+    // Convert the content to UTF-8. Bytes that are not text are passed on unchanged, so that the
+    // parser reports the position of the first invalid one.
     let decoded = content.map(|bytes| match decode::text(bytes) {
         Ok(text) => Cow::Owned(text.into_owned().into_bytes()),
         Err(_) => Cow::Borrowed(bytes),
     });
     let content = decoded.as_deref();
-    let is_script = content.is_some_and(|bytes| script::is_script(name, bytes));
+    let is_script = content.is_some_and(|bytes| script::is_script(display_name, bytes));
     let mut draft = match content {
         None => Draft::empty(),
         Some(bytes) if is_script => {
-            let mut draft = Draft::read_script(bytes, name);
-            script::add_script(&mut draft, name, bytes)?;
+            let mut draft = Draft::read_script(bytes, display_name);
+            script::add_script(&mut draft, display_name, bytes)?;
             draft
         }
-        Some(bytes) => Draft::read(bytes, name),
+        Some(bytes) => Draft::read(bytes, display_name),
     };
     apply_flags(&mut draft, &source.fields)?;
     if !source.after.is_empty() {
-        let jobs: Vec<&str> = source.after.iter().map(String::as_str).collect();
-        draft.set_words("after.ok", &jobs, "--after");
+        let selectors: Vec<&str> = source.after.iter().map(String::as_str).collect();
+        draft.set_words("after.ok", &selectors, "--after");
     }
     if let Some(array) = &source.array {
         draft.set_array(array, "--array");
@@ -174,90 +181,91 @@ fn assemble(
         draft.set(path, value, "--set");
     }
     if let Some(path) = rows_of(source, &draft)? {
-        draft.set_rows(&rows(&path)?, &path.display().to_string());
+        draft.set_rows(&load_rows(&path)?, &path.display().to_string());
     }
     if source.rows_per_task.is_some() && !draft.has_path("array.each") {
         let message = format!("{} needs rows to group", rows::FLAG);
         return Err(Error::invalid(message, "add --each FILE"));
     }
-    let grouped = source.rows_per_task.map(|count| rows::group(&mut draft, count));
-    let words: Vec<&str> = source.words.iter().map(String::as_str).collect();
-    match (content.is_some(), words.is_empty()) {
-        (_, true) => {}
-        (true, false) => draft.set_words("args", &words, "--"),
-        (false, false) => set_command(&mut draft, &words),
+    let row_files = source.rows_per_task.map(|count| rows::group(&mut draft, count));
+    let arguments: Vec<&str> = source.words.iter().map(String::as_str).collect();
+    if !arguments.is_empty() {
+        if content.is_some() {
+            draft.set_words("args", &arguments, "--");
+        } else {
+            set_command(&mut draft, &arguments);
+        }
     }
     let text = content.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    let (context, submit_dir) = Default::default();
-    let is_code_from_here =
-        source.fields.code.is_some() || source.set.iter().any(|set| set.starts_with("code="));
-    let grouped = grouped.unwrap_or_default();
-    let holder = None;
+    let is_code_from_command_line = source.fields.code.is_some()
+        || source.set.iter().any(|assignment| assignment.starts_with("code="));
     Ok(UncheckedJob {
         draft,
         text,
         is_script,
         file_name,
-        context,
-        submit_dir,
-        is_code_from_here,
-        grouped,
-        holder,
+        context: SubmitContext::default(),
+        submit_dir: String::new(),
+        is_code_from_here: is_code_from_command_line,
+        grouped: row_files.unwrap_or_default(),
+        holder: None,
     })
 }
 
-/// Words are executed as they are. One word alone with space in it is a line that was quoted as a
-/// whole, for the shell, as ssh takes it.
-fn set_command(draft: &mut Draft, words: &[&str]) {
-    match words {
+/// Sets `command` to the arguments, which are executed without a shell. As with `ssh`, a single
+/// argument that contains white space is a shell command line instead.
+fn set_command(draft: &mut Draft, arguments: &[&str]) {
+    match arguments {
         [line] if line.contains(char::is_whitespace) => draft.set_text("command", line, "--"),
-        words => draft.set_words("command", words, "--"),
+        arguments => draft.set_words("command", arguments, "--"),
     }
 }
 
-/// The file of parameters: that of the flag, else the one that the job names, which is relative to
-/// the job file.
+/// The path of the parameter file: the one from `--each`, or else the one in the job file, which is
+/// relative to the job file.
 fn rows_of(source: &JobSource, draft: &Draft) -> Result<Option<PathBuf>, Error> {
-    let standard = |path: &Option<PathBuf>| path.as_deref() == Some(Path::new("-"));
-    if standard(&source.file) && standard(&source.each) {
+    let is_stdin = |path: &Option<PathBuf>| path.as_deref() == Some(Path::new("-"));
+    if is_stdin(&source.file) && is_stdin(&source.each) {
         let message = "the job and its parameters cannot both come from standard input";
         return Err(Error::invalid(message, "put one of them in a file"));
     }
-    let named = || {
-        let beside = source.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
-        draft.each_file().map(|path| beside.join(path))
+    let path_in_job_file = || {
+        let job_file_directory =
+            source.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
+        draft.each_file().map(|path| job_file_directory.join(path))
     };
-    Ok(source.each.clone().or_else(named))
+    Ok(source.each.clone().or_else(path_in_job_file))
 }
 
 impl UncheckedJob {
-    /// Takes along what counts from where it is submitted.
+    /// Applies the context of the submission: makes the job's relative paths absolute, and records
+    /// the directory in which the job starts.
     fn within(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
-        // A root that the job names itself: what is relative is below it.
-        let fields = if self.draft.has("code") {
+        // With `code`, `workdir` is relative to the root of the code, so it stays as it is.
+        let path_fields = if self.draft.has("code") {
             &["checkpoint.dir", "logs.dir", "batch.output"][..]
         } else {
             &["workdir", "checkpoint.dir", "logs.dir", "batch.output"]
         };
-        for field in fields {
-            // What begins otherwise may be no path at all, or none of this system, which its check
-            // says.
+        for field in path_fields {
+            // Leave paths that begin with `~` or `$`, and Windows paths, to the validation, which
+            // reports the invalid ones.
             let is_relative = |path: &&str| {
                 let is_windows = path.starts_with('\\') || path.get(1..2) == Some(":");
                 !path.is_empty() && !path.starts_with(['/', '~', '$']) && !is_windows
             };
             if let Some(path) = self.draft.text(field).filter(is_relative) {
-                let whole = context.absolute(path)?;
-                self.draft.set_text(field, &whole, HERE);
+                let absolute_path = context.absolute(path)?;
+                self.draft.set_text(field, &absolute_path, HERE);
             }
         }
-        let named = self.draft.text("image").or(self.draft.text("image.ref"));
-        if let Some(Ok(Reference::File(file))) = named.map(str::parse)
+        let image = self.draft.text("image").or(self.draft.text("image.ref"));
+        if let Some(Ok(Reference::File(file))) = image.map(str::parse)
             && !file.path.starts_with('/')
         {
             let path = context.absolute(&with_home(&file.path))?;
-            let whole = Reference::File(Local { path, ..file });
-            self.draft.set_text("image.ref", &whole.to_string(), HERE);
+            let reference = Reference::File(Local { path, ..file });
+            self.draft.set_text("image.ref", &reference.to_string(), HERE);
         }
         if self.draft.text("workdir").is_none() && !self.draft.has("code") {
             self.submit_dir = context.directory()?.to_string();
@@ -269,110 +277,119 @@ impl UncheckedJob {
         Ok(self)
     }
 
-    /// The text of a shell script that a command names, if this machine has it.
-    fn script(&self, spec: &JobSpec, code: Option<&Path>, path: &str) -> Option<String> {
+    /// Reads a shell script that the job's command refers to, if it exists on this machine.
+    fn script(&self, spec: &JobSpec, code_root: Option<&Path>, path: &str) -> Option<String> {
         let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
-        let path = code.unwrap_or(Path::new(&self.submit_dir)).join(workdir).join(path);
+        let path = code_root.unwrap_or(Path::new(&self.submit_dir)).join(workdir).join(path);
         let bytes = path.is_file().then(|| input::read(&path, JOB_FILE_BYTES_MAX).ok())??;
         decode::text(&bytes).ok().map(Cow::into_owned)
     }
 
-    /// The directory whose files travel with a job: a path of a job file counts from that file.
+    /// The absolute path of the directory that is uploaded as the job's code. A relative path in a
+    /// job file is relative to that file.
     fn code(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
         let path = spec.code.as_ref().map(|path| path.as_str());
         let Some(path) = path.filter(|path| *path != ROWS_DIRECTORY) else { return Ok(None) };
         if let Cow::Owned(path) = with_home(path) {
             return Ok(Some(path.into()));
         }
-        let beside = Path::new(&self.file_name).parent().filter(|_| !self.is_code_from_here);
-        let path = beside.unwrap_or(Path::new("")).join(path);
+        let job_file_directory =
+            Path::new(&self.file_name).parent().filter(|_| !self.is_code_from_here);
+        let path = job_file_directory.unwrap_or(Path::new("")).join(path);
         self.context.absolute(&path.to_string_lossy()).map(|path| Some(path.into()))
     }
 
-    /// What runs a script of Python that travels with others: where it lies among them, since
-    /// many look for files beside themselves.
-    fn in_place(&self, spec: &JobSpec, code: Option<&Path>) -> Option<Vec<String>> {
+    /// If the job is a Python script inside its uploaded code, the command that runs the uploaded
+    /// file instead of an inline copy. Many scripts open files relative to their own path.
+    fn in_place(&self, spec: &JobSpec, code_root: Option<&Path>) -> Option<Vec<String>> {
         if !self.is_script || !self.file_name.ends_with(".py") {
             return None;
         }
         let path = self.context.absolute(&self.file_name).ok()?;
-        let below = Path::new(&path).strip_prefix(code?).ok()?.to_str()?;
+        let relative_path = Path::new(&path).strip_prefix(code_root?).ok()?.to_str()?;
         let (_, interpreter) = spec.shell.split_last()?;
-        let words = interpreter.iter().map(|word| word.as_str().to_string());
-        let script = format!("${{YARD_CODE_DIR}}/{below}");
-        (!below.contains("${")).then(|| words.chain([script]).collect())
+        let interpreter_words = interpreter.iter().map(|word| word.as_str().to_string());
+        let script = format!("${{YARD_CODE_DIR}}/{relative_path}");
+        (!relative_path.contains("${")).then(|| interpreter_words.chain([script]).collect())
     }
 
-    /// Variables that a job gets unless it sets them itself: what it inherits, active virtual
-    /// environments, and where a script of Python finds the modules that lie beside it.
+    /// The variables to add to the job's `env`: inherited variables, active virtual environments,
+    /// and a `PYTHONPATH` with the directory of a Python script. Variables that the job sets are
+    /// omitted.
     fn variables(
         &self,
         spec: &JobSpec,
-        code: Option<&Path>,
+        code_root: Option<&Path>,
         inherited: &Inherited,
-        in_image: bool,
+        has_image: bool,
     ) -> Vec<(String, String)> {
-        let own =
+        let is_set_by_job =
             |name: &str| spec.env.keys().chain(spec.secrets.keys()).any(|key| key.as_str() == name);
-        let value = |wanted: &str| {
-            let found = inherited.variables.iter().find(|(name, _)| name == wanted);
-            found.map(|(_, value)| value.as_str())
+        let inherited_value = |wanted_name: &str| {
+            let variable = inherited.variables.iter().find(|(name, _)| name == wanted_name);
+            variable.map(|(_, value)| value.as_str())
         };
         let mut variables = inherited.variables.clone();
-        if in_image {
-            // They lead to programs of this machine, and would hide those of the image.
-            let is_named = spec.inherit_env != InheritEnv::All;
-            variables.retain(|(name, _)| is_named || !OF_MACHINE.contains(&name.as_str()));
-        } else if !own("PATH") && value("PATH").is_none() {
-            let active = self.context.environments.iter();
-            variables.extend(active.map(|(name, path)| ((*name).to_string(), path.clone())));
+        if has_image {
+            // These variables refer to programs on this machine, and would hide those of the image.
+            let is_explicit_list = spec.inherit_env != InheritEnv::All;
+            variables.retain(|(name, _)| is_explicit_list || !OF_MACHINE.contains(&name.as_str()));
+        } else if !is_set_by_job("PATH") && inherited_value("PATH").is_none() {
+            let environments = self.context.environments.iter();
+            variables.extend(environments.map(|(name, path)| ((*name).to_string(), path.clone())));
         }
-        let folder = Path::new(&self.file_name).parent().and_then(Path::to_str);
-        if let Some(folder) = folder.filter(|_| self.is_script)
+        let script_directory = Path::new(&self.file_name).parent().and_then(Path::to_str);
+        if let Some(script_directory) = script_directory.filter(|_| self.is_script)
             && self.file_name.ends_with(".py")
-            && let Ok(folder) = self.context.absolute(folder)
-            && let Some(folder) = self.modules(code, folder)
+            && let Ok(script_directory) = self.context.absolute(script_directory)
+            && let Some(module_path) = self.modules(code_root, script_directory)
         {
-            let others = value("PYTHONPATH").filter(|others| !others.is_empty());
-            let path = others.map_or(folder.clone(), |others| format!("{folder}:{others}"));
+            let path = match inherited_value("PYTHONPATH").filter(|path| !path.is_empty()) {
+                Some(inherited_path) => format!("{module_path}:{inherited_path}"),
+                None => module_path,
+            };
             variables.push(("PYTHONPATH".into(), path));
         }
-        variables.retain(|(name, _)| !own(name));
+        variables.retain(|(name, _)| !is_set_by_job(name));
         variables
     }
 
-    /// Where the modules beside a script are, unless its ranks start there.
-    fn modules(&self, code: Option<&Path>, folder: String) -> Option<String> {
-        match code {
-            None => Some(folder).filter(|folder| *folder != self.submit_dir),
-            // It travels, and is found from where ranks start.
-            Some(code) => {
-                let below = Path::new(&folder).strip_prefix(code).ok()?.to_str()?;
-                (!below.is_empty()).then(|| below.to_string())
+    /// The `PYTHONPATH` entry for the modules next to a script. Returns `None` if the ranks start
+    /// in the script's directory, or if that directory is outside the uploaded code.
+    fn modules(&self, code_root: Option<&Path>, script_directory: String) -> Option<String> {
+        match code_root {
+            None => Some(script_directory)
+                .filter(|script_directory| *script_directory != self.submit_dir),
+            // The ranks start in the uploaded code, so the entry is relative to its root.
+            Some(code_root) => {
+                let relative_path =
+                    Path::new(&script_directory).strip_prefix(code_root).ok()?.to_str()?;
+                (!relative_path.is_empty()).then(|| relative_path.to_string())
             }
         }
     }
 
-    /// Checks it for a cluster that has these features.
+    /// Validates the job for a cluster that supports `features`, and prepares it for sending.
     ///
     /// # Errors
     /// If the job is invalid; the error lists every problem.
     pub fn check(&self, features: &Features) -> Result<PreparedJob, Error> {
-        // What a job inherits is sent as its own, which every cluster takes.
+        // Inherited variables are sent as ordinary `env` entries, so the cluster does not need this
+        // feature.
         let features = &features.with(Feature::InheritEnv);
         let mut draft = self.draft.clone();
         let mut spec = match self.validated(&draft, features) {
-            // A script starts the rest of its gang itself, as people who come from sbatch expect.
-            // On one machine that is what happens anyway.
+            // As with `sbatch`, a script runs on the first node and starts the rest of its gang
+            // itself. A single-node job needs no launcher for that.
             Ok(spec) if self.is_script && spec.nodes != Nodes::ONE && !draft.has("launch") => {
                 draft.set("launch", "custom", "script");
                 self.validated(&draft, features)?
             }
-            other => other?,
+            result => result?,
         };
         let inherited = inherit::inherited(&spec.inherit_env, &self.context.variables);
-        let code = self.code(&spec)?;
-        if let Some(words) = self.in_place(&spec, code.as_deref()) {
+        let code_root = self.code(&spec)?;
+        if let Some(words) = self.in_place(&spec, code_root.as_deref()) {
             draft.set_words("shell", &["/bin/bash", "-c"], "script");
             draft.set_words(
                 "command",
@@ -381,41 +398,46 @@ impl UncheckedJob {
             );
             spec = self.validated(&draft, features)?;
         }
-        let variables = |in_image| self.variables(&spec, code.as_deref(), &inherited, in_image);
-        // Its pool may have one.
-        let in_image = variables(true);
-        let variables = variables(spec.container().is_some());
-        let of_machine = variables.iter().map(|(name, _)| name.clone());
-        let env_of_machine =
-            of_machine.filter(|name| !in_image.iter().any(|it| it.0 == *name)).collect();
-        let inherits = spec.inherit_env != InheritEnv::NONE;
-        if inherits || !variables.is_empty() {
+        let extra_variables =
+            |has_image| self.variables(&spec, code_root.as_deref(), &inherited, has_image);
+        // The job may get its pool's image, so also find the variables that an image would exclude.
+        let variables_with_image = extra_variables(true);
+        let variables = extra_variables(spec.container().is_some());
+        let env_of_machine = variables
+            .iter()
+            .map(|(name, _)| name.clone())
+            .filter(|name| !variables_with_image.iter().any(|(other_name, _)| other_name == name))
+            .collect();
+        let has_inherit_env = spec.inherit_env != InheritEnv::NONE;
+        if has_inherit_env || !variables.is_empty() {
             for (name, value) in variables {
                 draft.set_text(&format!("env.{name}"), &value, HERE);
             }
-            if inherits {
+            if has_inherit_env {
                 draft.set_words("inherit_env", &[], HERE);
             }
             spec = self.validated(&draft, features)?;
         }
         let advice = advice::advice(&spec, self.is_script)?;
         self.check_groups(&spec)?;
-        let found = draft.warnings_with(&|path| self.script(&spec, code.as_deref(), path));
-        let on_terminal = self.swap_command(&mut draft, &spec)?;
-        if !on_terminal.is_empty() {
+        let draft_warnings =
+            draft.warnings_with(&|path| self.script(&spec, code_root.as_deref(), path));
+        let terminal_command = self.swap_command(&mut draft, &spec)?;
+        if !terminal_command.is_empty() {
             spec = self.validated(&draft, features)?;
         }
-        let warnings = found.iter().map(ToString::to_string);
-        // The `--` before a command is its origin, but not a flag worth naming.
+        let warnings = draft_warnings.iter().map(ToString::to_string);
+        // A warning begins with the flag that set the value. For a command that is `--`, which
+        // would only confuse.
         let warnings = warnings.map(|text| text.trim_start_matches("--: ").to_string());
         Ok(PreparedJob {
             resolved: draft.print_resolved(&spec),
             spec,
             file_name: self.file_name.clone(),
             submit_dir: self.submit_dir.clone(),
-            code,
+            code: code_root,
             generated: self.grouped.files.clone(),
-            on_terminal,
+            on_terminal: terminal_command,
             env_of_machine,
             warnings: warnings.chain(inherited.warning).chain(advice).collect(),
             unchecked: self.clone(),
@@ -437,11 +459,13 @@ impl UncheckedJob {
 
     fn validated(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Error> {
         let file = name_of(&self.file_name);
-        draft.validate(features).map_err(|found| invalid_job(&found, file, self.text.as_deref()))
+        draft
+            .validate(features)
+            .map_err(|problems| invalid_job(&problems, file, self.text.as_deref()))
     }
 }
 
-/// A path with the user's home in place of a `~` at its beginning.
+/// Replaces a leading `~` with the user's home directory. The result is owned only in that case.
 fn with_home(path: &str) -> Cow<'_, str> {
     match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
         Some(rest) => Cow::Owned(std::env::var("HOME").unwrap_or_default() + rest),
@@ -449,24 +473,27 @@ fn with_home(path: &str) -> Cow<'_, str> {
     }
 }
 
-/// The name of a file in messages; standard input has none.
+/// The file name for messages, or `None` for standard input and for a job without a file.
 fn name_of(file: &str) -> Option<&str> {
     (!file.is_empty() && file != "-").then_some(file)
 }
 
-/// All problems, with their lines.
-fn invalid_job(found: &Problems, file: Option<&str>, text: Option<&str>) -> Error {
-    let count = found.list().len() + found.left_out();
+/// The error that lists all problems of a job, with their source lines.
+fn invalid_job(parser_problems: &Problems, file: Option<&str>, text: Option<&str>) -> Error {
+    let count = parser_problems.list().len() + parser_problems.left_out();
     let noun = if count == 1 { "problem" } else { "problems" };
-    let problems = problems::from_parser(found);
+    let problems = problems::from_parser(parser_problems);
     let list = problems::render(&problems, file, text);
-    let more = match found.left_out() {
+    let omitted_note = match parser_problems.left_out() {
         0 => String::new(),
-        left => format!("\nand {left} more, not shown\n"),
+        omitted_count => format!("\nand {omitted_count} more, not shown\n"),
     };
     let fix =
         "correct the job and try again (nothing was submitted); `yard schema` lists all fields";
-    Error { problems, ..Error::invalid(format!("{count} {noun} in the job\n\n{list}{more}"), fix) }
+    Error {
+        problems,
+        ..Error::invalid(format!("{count} {noun} in the job\n\n{list}{omitted_note}"), fix)
+    }
 }
 
 #[cfg(test)]

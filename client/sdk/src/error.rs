@@ -20,22 +20,22 @@ pub enum ErrorKind {
     Refused,
     /// An operation on this machine failed, such as writing a file.
     Local,
-    /// A download lacks some files.
+    /// A download is missing some files.
     Incomplete,
     /// A job failed or was cancelled.
     JobFailed,
 }
 
-/// An error, with what to do about it.
+/// An error, with a suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// Its class.
+    /// The class of the error.
     pub kind: ErrorKind,
     /// The stable code, such as `Y2003`, if the cluster sent one.
     pub code: Option<String>,
-    /// What is wrong; may have several lines.
+    /// The description of the error; may have several lines.
     pub message: String,
-    /// What to do; may be empty.
+    /// The suggested fix; may be empty.
     pub fix: String,
     /// For an invalid job, each problem with its field. `message` lists them too.
     pub problems: Vec<Problem>,
@@ -73,7 +73,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// An error with everything that caused it.
+/// Formats an error and all of its causes, separated by colons.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -121,10 +121,11 @@ impl From<ClientError> for Error {
                 Error { code: refusal.code, ..error }
             }
             ClientError::Refused(refusal) => {
-                let missing = refusal.status == yard_client::NOT_FOUND;
-                let kind = if missing { ErrorKind::NotFound } else { ErrorKind::Refused };
-                let is_new = refusal.status == yard_client::UNIMPLEMENTED && refusal.code.is_none();
-                let fix = if is_new {
+                let is_not_found = refusal.status == yard_client::NOT_FOUND;
+                let kind = if is_not_found { ErrorKind::NotFound } else { ErrorKind::Refused };
+                let is_unknown_rpc =
+                    refusal.status == yard_client::UNIMPLEMENTED && refusal.code.is_none();
+                let fix = if is_unknown_rpc {
                     "the coordinators are older than this client; upgrade them"
                 } else {
                     ""
@@ -132,12 +133,15 @@ impl From<ClientError> for Error {
                 Error { code: refusal.code, ..Error::new(kind, message, fix) }
             }
             ClientError::Problems { message, problems } => {
-                let list = problems::from_server(&problems);
-                let mut text = problems::render(&list, None, None);
+                let problem_list = problems::from_server(&problems);
+                let mut text = problems::render(&problem_list, None, None);
                 if problems.left_out > 0 {
                     text.push_str(&format!("\nand {} more, not shown\n", problems.left_out));
                 }
-                Error { problems: list, ..Error::invalid(format!("{message}\n\n{text}"), "") }
+                Error {
+                    problems: problem_list,
+                    ..Error::invalid(format!("{message}\n\n{text}"), "")
+                }
             }
             ClientError::Token(_) => Error::invalid(message, "ask for a new token"),
             ClientError::Address(_) => Error::invalid(message, "write HOST:PORT"),

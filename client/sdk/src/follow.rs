@@ -7,13 +7,14 @@ use tokio::time::timeout;
 use yard_client::{LogItem, Logs, Watch, WatchItem};
 use yard_proto::v1;
 
-/// How long a wait lasts before a note explains it.
+/// How long to wait for a job silently, before a note explains the wait.
 pub const QUIET: Duration = Duration::from_secs(1);
 
-/// The note for a job that has not ended although its ranks have.
+/// The note for a job whose ranks have exited, but which has not finished yet.
 pub const SAVING: &str = "its ranks have exited; their outputs are being saved";
 
-/// Waits for an attempt later than `after` that has output; `None` if the task ends without one.
+/// Waits until an attempt with a number above `after_attempt` can have logs, and returns its
+/// number. Returns `None` if the task finishes without such an attempt.
 ///
 /// # Errors
 /// If the call fails.
@@ -21,56 +22,60 @@ pub async fn next_attempt(
     cluster: &Cluster,
     job_id: u64,
     task: Option<u32>,
-    after: u32,
+    after_attempt: u32,
 ) -> Result<Option<u32>, Error> {
     let mut last_note = String::new();
     loop {
         let TaskStatus { run, applied_index } = last_run(cluster, job_id, task).await?;
-        let is_next = run.attempt > after;
-        let mut is_saved = false;
+        let has_new_attempt = run.attempt > after_attempt;
+        let mut is_saving_outputs = false;
         match run.state() {
-            // Its machine may not have heard of it yet.
+            // The attempt's node may not have received its assignment yet.
             v1::TaskState::Preparing => {}
-            _ if is_next => return Ok(Some(run.attempt)),
+            _ if has_new_attempt => return Ok(Some(run.attempt)),
             v1::TaskState::Succeeded | v1::TaskState::Failed | v1::TaskState::Cancelled => {
                 return Ok(None);
             }
-            // Its ranks have ended, or nobody would ask.
-            v1::TaskState::Running | v1::TaskState::Stopping => is_saved = after > 0,
+            // The caller passes an attempt only after its logs have ended, so the ranks have
+            // exited.
+            v1::TaskState::Running | v1::TaskState::Stopping => {
+                is_saving_outputs = after_attempt > 0
+            }
             _ => {}
         }
-        // Whatever happens to the job is a reason to look again.
+        // Check the state again after any event of the job.
         let mut watch = watch(cluster, job_id, applied_index);
-        let mut event = std::pin::pin!(async {
+        let mut next_event = std::pin::pin!(async {
             while let Some(WatchItem::Progress(_)) = watch.next().await? {}
             Ok::<_, Error>(())
         });
-        let note = match (is_saved, after) {
-            (true, _) => SAVING.into(),
-            (false, 0) => format!("waiting for the job to start; see `yard why {job_id}`"),
-            (false, _) => {
-                format!("waiting for the next attempt; see `yard why {job_id}`")
-            }
+        let note = if is_saving_outputs {
+            SAVING.into()
+        } else if after_attempt == 0 {
+            format!("waiting for the job to start; see `yard why {job_id}`")
+        } else {
+            format!("waiting for the next attempt; see `yard why {job_id}`")
         };
         if note != last_note {
-            // What is over in a moment needs no word.
-            if let Ok(event) = timeout(QUIET, &mut event).await {
-                event?;
+            // A short wait needs no note.
+            if let Ok(result) = timeout(QUIET, &mut next_event).await {
+                result?;
                 continue;
             }
             cluster.note(note.clone());
             last_note = note;
         }
-        event.await?;
+        next_event.await?;
     }
 }
 
-/// The state of a task at one index of the log.
+/// The state of a task as of one Raft log index.
 #[derive(Clone, Debug)]
 pub struct TaskStatus {
-    /// Its state and its last attempt.
+    /// The task's state and its last attempt. A "run" is a range of consecutive tasks that have
+    /// these in common; here it has one task.
     pub run: v1::TaskRun,
-    /// The index of the log.
+    /// The Raft log index at which the state was read.
     pub applied_index: u64,
 }
 
@@ -83,26 +88,26 @@ pub async fn last_run(
     job_id: u64,
     task: Option<u32>,
 ) -> Result<TaskStatus, Error> {
-    // Without one it is the first, whatever its index.
+    // Without a range, the page holds the job's first task, whose index need not be 0.
     let tasks = task.map(|first| v1::TaskRange { first, len: 1 });
     let page = Some(v1::Page { size: 1, ..v1::Page::default() });
     let request = v1::ListTasksRequest { job_id, tasks, page, ..Default::default() };
-    let answer = cluster.client.tasks(request).await?;
-    let applied_index = answer.page.map_or(0, |page| page.applied_index);
-    Ok(TaskStatus { run: answer.runs.into_iter().next().unwrap_or_default(), applied_index })
+    let response = cluster.client.tasks(request).await?;
+    let applied_index = response.page.map_or(0, |page| page.applied_index);
+    Ok(TaskStatus { run: response.runs.into_iter().next().unwrap_or_default(), applied_index })
 }
 
-/// The events of a job after this index of the log.
-pub fn watch(cluster: &Cluster, job: u64, applied_index: u64) -> Watch {
+/// Watches the events of a job after the Raft log index `applied_index`.
+pub fn watch(cluster: &Cluster, job_id: u64, applied_index: u64) -> Watch {
     let request = v1::WatchJobsRequest {
         from_index: applied_index + 1,
-        job_ids: vec![job],
+        job_ids: vec![job_id],
         ..v1::WatchJobsRequest::default()
     };
     cluster.client.watch_jobs(request)
 }
 
-/// The logs of all ranks of a task, from its current attempt until it has ended.
+/// Streams the logs of all ranks of a task, from its current attempt until the task finishes.
 #[derive(Debug)]
 pub struct LogFollower {
     cluster: Cluster,
@@ -119,16 +124,17 @@ impl LogFollower {
         LogFollower { cluster: cluster.clone(), job_id, task, attempt: 0, stream: None }
     }
 
-    /// The next bytes of one rank; `None` once the task has ended. It waits while the task is
-    /// queued. Bytes that are no longer stored are reported as a notice.
+    /// The next log chunk of any rank, or `None` once the task has finished. Waits while the task
+    /// is queued. Bytes that are no longer stored are reported in a notice.
     ///
     /// # Errors
     /// If the call fails.
     pub async fn next(&mut self) -> Result<Option<v1::LogChunk>, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
-                let next = next_attempt(&self.cluster, self.job_id, self.task, self.attempt);
-                let Some(attempt) = next.await? else { return Ok(None) };
+                let attempt =
+                    next_attempt(&self.cluster, self.job_id, self.task, self.attempt).await?;
+                let Some(attempt) = attempt else { return Ok(None) };
                 self.attempt = attempt;
                 self.stream = Some(self.cluster.client.logs(v1::LogsRequest {
                     job_id: self.job_id,
@@ -143,8 +149,12 @@ impl LogFollower {
             match stream.next().await? {
                 Some(LogItem::Chunk(chunk)) => return Ok(Some(chunk)),
                 Some(LogItem::Gap(gap)) => {
-                    let what = if gap.len == 0 { "may be incomplete" } else { "are missing" };
-                    self.cluster.note(format!("logs of rank {} {what}: {}", gap.rank, gap.reason));
+                    let gap_description =
+                        if gap.len == 0 { "may be incomplete" } else { "are missing" };
+                    self.cluster.note(format!(
+                        "logs of rank {} {gap_description}: {}",
+                        gap.rank, gap.reason
+                    ));
                 }
                 Some(LogItem::Head(_) | LogItem::End(_)) => {}
                 None => self.stream = None,

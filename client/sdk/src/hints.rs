@@ -1,7 +1,8 @@
-//! Hints for common first errors, from the job's spec and the last lines of its standard error.
+//! Hints for common beginners' errors, based on the job's spec and the last lines of its standard
+//! error.
 //!
-//! The client adds them to the coordinator's report, because only the submitter's machine knows
-//! which files were left out of the code.
+//! The client adds the hints to the coordinator's failure report, because only the submitter's
+//! machine has a record of the files that were excluded from the upload.
 
 use crate::cluster::Cluster;
 use crate::code::UploadRecord;
@@ -11,9 +12,9 @@ use yard_common::spec::JobSpec;
 use yard_present::text::quoted;
 use yard_proto::v1;
 
-/// Lines at the end of standard error that are searched.
+/// The number of lines at the end of standard error that are searched.
 const LINES_MAX: usize = 10;
-/// How programs report a missing file, in lower case.
+/// Phrases with which programs report a missing file, in lower case.
 const MISSING: [&str; 7] = [
     "no such file",
     "not found",
@@ -33,57 +34,60 @@ struct Hint {
     fix: String,
 }
 
-/// What the client knows about a failed job.
+/// The information about a failed job from which hints are derived.
 struct Failed<'a> {
     spec: &'a JobSpec,
+    /// The local record of the job's code upload, if it was made from this machine.
     upload: Option<&'a UploadRecord>,
-    /// The newest line first.
+    /// The last lines of the failure report and of standard error, newest first.
     lines: Vec<&'a str>,
 }
 
-/// Adds a hint to the report of a failure, if one applies. Returns a line about the job's files,
-/// for a job that waits or runs.
-pub async fn add(cluster: &Cluster, answer: &mut v1::ExplainResponse) -> Option<String> {
-    let explanation = answer.explanation.as_mut()?;
-    let job_id = answer.job.as_ref()?.id;
+/// Adds a hint to the response's failure report, if one applies. For a job that waits or runs,
+/// returns a line that explains which version of its files it uses.
+pub async fn add(cluster: &Cluster, response: &mut v1::ExplainResponse) -> Option<String> {
+    let explanation = response.explanation.as_mut()?;
+    let job_id = response.job.as_ref()?.id;
     let job = cluster.client.job(v1::GetJobRequest { job_id }).await.ok()?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
-    let is_own = |failure: &&mut v1::FailureReport| {
+    let is_program_failure = |failure: &&mut v1::FailureReport| {
         use v1::ExitKind::{Exited, StartFailed};
         matches!(failure.cause.unwrap_or_default().kind(), Exited | StartFailed)
     };
-    if let Some(failure) = explanation.failure.as_mut().filter(is_own) {
+    if let Some(failure) = explanation.failure.as_mut().filter(is_program_failure) {
         let upload = job.code.as_ref().and_then(UploadRecord::load);
-        let text = failure.facts.join("\n") + "\n" + &String::from_utf8_lossy(&failure.stderr_tail);
-        if let Some(Hint { cause, fix }) = Failed::new(&spec, upload.as_ref(), &text).hint() {
+        let error_text =
+            failure.facts.join("\n") + "\n" + &String::from_utf8_lossy(&failure.stderr_tail);
+        if let Some(Hint { cause, fix }) = Failed::new(&spec, upload.as_ref(), &error_text).hint() {
             failure.facts.push(cause);
             failure.hint = fix;
         }
     }
-    about_files(&spec, explanation, answer.job.as_ref()?)
+    about_files(&spec, explanation, response.job.as_ref()?)
 }
 
+/// Whether the job has uploaded a local directory, and not only generated files.
 fn has_code(spec: &JobSpec) -> bool {
     spec.code.as_ref().is_some_and(|code| code.as_str() != ROWS_DIRECTORY)
 }
 
 fn about_files(spec: &JobSpec, explanation: &v1::Explanation, job: &v1::Job) -> Option<String> {
-    let waits = explanation.outlook() == v1::Outlook::Waits;
-    Some(match has_code(spec) {
-        true if waits => "the job runs the code that was uploaded at submission".into(),
-        false if waits => {
-            "the job runs the files in its directory as they are when it starts".into()
-        }
-        true if explanation.state() == v1::TaskState::Running && !job.is_array => {
-            format!("to edit its code while it runs: {}", edit_command(job.id))
-        }
-        _ => return None,
-    })
+    let is_waiting = explanation.outlook() == v1::Outlook::Waits;
+    let is_running = explanation.state() == v1::TaskState::Running;
+    if is_waiting && has_code(spec) {
+        Some("the job runs the code that was uploaded at submission".into())
+    } else if is_waiting {
+        Some("the job runs the files in its directory as they are when it starts".into())
+    } else if is_running && has_code(spec) && !job.is_array {
+        Some(format!("to edit its code while it runs: {}", edit_command(job.id)))
+    } else {
+        None
+    }
 }
 
 /// The command that replaces a file in the code of a running job.
-pub fn edit_command(job: u64) -> String {
-    format!("yard files put FILE {job}:scratch/code/")
+pub fn edit_command(job_id: u64) -> String {
+    format!("yard files put FILE {job_id}:scratch/code/")
 }
 
 fn hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
@@ -91,25 +95,30 @@ fn hint(cause: impl Into<String>, fix: impl Into<String>) -> Option<Hint> {
 }
 
 impl<'a> Failed<'a> {
-    fn new(spec: &'a JobSpec, upload: Option<&'a UploadRecord>, text: &'a str) -> Failed<'a> {
-        Failed { spec, upload, lines: text.lines().rev().take(LINES_MAX).collect() }
+    fn new(spec: &'a JobSpec, upload: Option<&'a UploadRecord>, error_text: &'a str) -> Failed<'a> {
+        Failed { spec, upload, lines: error_text.lines().rev().take(LINES_MAX).collect() }
     }
 
     fn hint(&self) -> Option<Hint> {
         self.lines.iter().find_map(|line| {
-            let of_file = || self.missing_file(line);
-            debugger(line).or_else(|| self.module(line)).or_else(|| program(line)).or_else(of_file)
+            debugger(line)
+                .or_else(|| self.module(line))
+                .or_else(|| program(line))
+                .or_else(|| self.missing_file(line))
         })
     }
 
     fn module(&self, line: &str) -> Option<Hint> {
         let (_, rest) = line.split_once("No module named ")?;
         let module = rest.split([' ', ';']).next()?.trim_matches('\'');
-        let path = module.replace('.', "/");
-        let files = |base: &str| ["", ".py"].map(|end| format!("{base}{path}{end}"));
-        let mut paths = ["", "src/"].into_iter().flat_map(files);
-        if let Some(excluded) = paths.find_map(|path| self.excluded(Path::new(&path))) {
-            return Some(excluded);
+        let module_path = module.replace('.', "/");
+        let candidates_in =
+            |base: &str| ["", ".py"].map(|extension| format!("{base}{module_path}{extension}"));
+        let mut candidate_paths = ["", "src/"].into_iter().flat_map(candidates_in);
+        if let Some(exclusion_hint) =
+            candidate_paths.find_map(|path| self.excluded(Path::new(&path)))
+        {
+            return Some(exclusion_hint);
         }
         let cause = format!("the Python module {module} is not installed for the job");
         if module == "yardwork" {
@@ -127,22 +136,30 @@ impl<'a> Failed<'a> {
                 "use an image that has it, or add prepare: pip install --user NAME",
             );
         }
-        let is_there = |list: &&str| self.upload.is_some_and(|it| it.root.join(list).is_file());
-        let list = PACKAGE_LISTS.into_iter().find(is_there).unwrap_or(PACKAGE_LISTS[0]);
-        let code = if has_code(self.spec) { "" } else { "--code . " };
-        hint(cause, format!("add {code}--python {list}, or python: {list} in the job file"))
+        let exists_locally = |package_list: &&str| {
+            self.upload.is_some_and(|upload| upload.root.join(package_list).is_file())
+        };
+        let package_list =
+            PACKAGE_LISTS.into_iter().find(exists_locally).unwrap_or(PACKAGE_LISTS[0]);
+        let code_flag = if has_code(self.spec) { "" } else { "--code . " };
+        hint(
+            cause,
+            format!(
+                "add {code_flag}--python {package_list}, or python: {package_list} in the job file"
+            ),
+        )
     }
 
     fn missing_file(&self, line: &str) -> Option<Hint> {
-        let lower = line.to_lowercase();
-        if !has_code(self.spec) || !MISSING.iter().any(|phrase| lower.contains(phrase)) {
+        let lowercase_line = line.to_lowercase();
+        if !has_code(self.spec) || !MISSING.iter().any(|phrase| lowercase_line.contains(phrase)) {
             return None;
         }
         // Quoted paths may contain spaces.
-        let quoted = line.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
-        let bare = line.split(|c: char| c.is_whitespace() || "'\"‘’:,()".contains(c));
-        let bare = bare.map(|word| word.trim_end_matches('.'));
-        let mut paths = quoted.chain(bare).filter_map(in_code);
+        let quoted_words = line.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
+        let bare_words = line.split(|c: char| c.is_whitespace() || "'\"‘’:,()".contains(c));
+        let bare_words = bare_words.map(|word| word.trim_end_matches('.'));
+        let mut paths = quoted_words.chain(bare_words).filter_map(in_code);
         match self.upload {
             Some(_) => paths.find_map(|path| self.excluded(&path)),
             None => paths.find(|path| path.extension().is_some()).and_then(|path| {
@@ -168,29 +185,31 @@ impl<'a> Failed<'a> {
     }
 }
 
-/// A path that a job names, relative to the root of its code; none: it is elsewhere.
+/// Converts a path from a job's output to a normalized path relative to the root of its code.
+/// Returns `None` for the root itself, and for an absolute path outside the code.
 fn in_code(path: &str) -> Option<PathBuf> {
     let relative = if path.starts_with('/') { path.split_once("/code/")?.1 } else { path };
-    let mut normal = PathBuf::new();
+    let mut normalized = PathBuf::new();
     for part in relative.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        if part != ".." || normal.ends_with("..") || !normal.pop() {
-            normal.push(part);
+        if part != ".." || normalized.ends_with("..") || !normalized.pop() {
+            normalized.push(part);
         }
     }
-    normal.components().next().is_some().then_some(normal)
+    normalized.components().next().is_some().then_some(normalized)
 }
 
 fn debugger(line: &str) -> Option<Hint> {
-    let waits = line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
+    let waited_for_input =
+        line.ends_with("BdbQuit") || line.starts_with("EOFError: EOF when reading a line");
     let cause = "the program waited for input at a breakpoint or prompt, and it has no terminal";
-    hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waits)
+    hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
 }
 
-/// A program that was not found, as the coordinator, a shell or `env` reports it.
+/// The hint for a program that was not found, as the coordinator, a shell or `env` reports it.
 fn program(line: &str) -> Option<Hint> {
     let endings = [": command not found", ": not found", ": No such file or directory"];
-    let before = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
-    let name = before.rsplit(' ').next()?.trim_matches(['\'', '‘', '’']);
+    let line_start = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
+    let name = line_start.rsplit(' ').next()?.trim_matches(['\'', '‘', '’']);
     match name {
         "python" => hint("the node has no program named python", "write python3 instead"),
         "pip" => hint("the node has no program named pip", "write python3 -m pip, or use --python"),
@@ -214,12 +233,12 @@ mod tests {
 
     #[test]
     fn common_first_errors_get_their_fix() {
-        let module = "ModuleNotFoundError: No module named 'six'";
+        let missing_module_error = "ModuleNotFoundError: No module named 'six'";
         for (yaml, stderr, part) in [
-            ("", module, "--code . --python requirements.txt"),
-            ("code: .\npython: r.txt", module, "add its package"),
+            ("", missing_module_error, "--code . --python requirements.txt"),
+            ("code: .\npython: r.txt", missing_module_error, "add its package"),
             ("", "ModuleNotFoundError: No module named 'yardwork'", "0.7.0"),
-            ("image: debian", module, "use an image"),
+            ("image: debian", missing_module_error, "use an image"),
             ("", "the program python: not found", "python3"),
             ("", "/bin/bash: line 1: python: command not found", "python3"),
             ("", "/usr/bin/env: ‘python’: No such file or directory", "python3"),
@@ -241,8 +260,8 @@ mod tests {
             std::fs::create_dir_all(root.path().join(name).parent().unwrap()).unwrap();
             std::fs::write(root.path().join(name), "").unwrap();
         }
-        let excluded = |path: &str| Excluded { path: path.into(), ..Excluded::default() };
-        let excluded = vec![excluded("data/"), excluded("src/lib/env/")];
+        let exclusion = |path: &str| Excluded { path: path.into(), ..Excluded::default() };
+        let excluded = vec![exclusion("data/"), exclusion("src/lib/env/")];
         let upload = UploadRecord { root: root.path().into(), excluded };
         for (yaml, stderr, part) in [
             ("", "FileNotFoundError: No such file: 'data/my set.csv'", "!/data/my set.csv "),
@@ -251,8 +270,8 @@ mod tests {
             ("", "ModuleNotFoundError: No module named 'lib.env'", "!/src/lib/env "),
             ("", "ModuleNotFoundError: No module named 'six'", "--python uv.lock"),
         ] {
-            let found = fix(&format!("code: .\n{yaml}"), Some(&upload), stderr);
-            assert!(found.contains(part), "{stderr}: {found}");
+            let actual_fix = fix(&format!("code: .\n{yaml}"), Some(&upload), stderr);
+            assert!(actual_fix.contains(part), "{stderr}: {actual_fix}");
         }
         assert_eq!(fix("code: .", Some(&upload), "cat: data/typo.csv: No such file"), "");
     }

@@ -9,7 +9,7 @@ use yard_runtime::files::{self, FileError};
 /// The fix for an input that exceeds its limit.
 pub const TOO_LARGE_FIX: &str = "put data in separate files, and refer to them in the job";
 
-/// The content of a file.
+/// Reads the content of a file.
 ///
 /// # Errors
 /// If the file cannot be read, or is larger than `bytes_max`.
@@ -20,16 +20,17 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     })
 }
 
-/// Bytes as text, however an editor saved them. `name` identifies the source in errors.
+/// Decodes UTF-8 or UTF-16 text, and removes a byte order mark. `name` identifies the source in
+/// errors.
 ///
 /// # Errors
 /// If the bytes are not text.
 pub fn text(bytes: &[u8], name: &str) -> Result<String, Error> {
-    let invalid = |NoText { line, column, message, fix }| {
-        let place = if line == 0 { String::new() } else { format!(":{line}:{column}") };
-        Error::invalid(format!("{name}{place}: {message}"), fix)
+    let invalid_text_error = |NoText { line, column, message, fix }| {
+        let position = if line == 0 { String::new() } else { format!(":{line}:{column}") };
+        Error::invalid(format!("{name}{position}: {message}"), fix)
     };
-    decode::text(bytes).map(Cow::into_owned).map_err(invalid)
+    decode::text(bytes).map(Cow::into_owned).map_err(invalid_text_error)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Reads the details of jobs that take several calls.
+//! Reads job details that need several API calls.
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -23,10 +23,22 @@ const COLLECTION_WAIT: Duration = Duration::from_secs(1);
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
-    let JobData { answer, latest, outputs, task, warnings, series } =
-        read_job(cluster, job_id).await?;
-    let mut item = view::job_details::item(answer, &latest, &outputs, task.as_ref(), &warnings);
-    if let Some(attempt) = last_attempt(&latest) {
+    let JobData {
+        answer: job_response,
+        latest: latest_attempts,
+        outputs,
+        task: task_metrics,
+        warnings,
+        series,
+    } = read_job(cluster, job_id).await?;
+    let mut item = view::job_details::item(
+        job_response,
+        &latest_attempts,
+        &outputs,
+        task_metrics.as_ref(),
+        &warnings,
+    );
+    if let Some(attempt) = last_attempt(&latest_attempts) {
         view::utilization::add(&mut item, attempt, &series);
     }
     Ok(item)
@@ -37,12 +49,24 @@ pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn typed_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, Error> {
-    let JobData { answer, latest, outputs, task, warnings, series } =
-        read_job(cluster, job_id).await?;
-    let measure = |attempt| view::utilization::measure(attempt, &series);
+    let JobData {
+        answer: job_response,
+        latest: latest_attempts,
+        outputs,
+        task: task_metrics,
+        warnings,
+        series,
+    } = read_job(cluster, job_id).await?;
+    let measure_utilization = |attempt| view::utilization::measure(attempt, &series);
     Ok(JobDetails {
-        utilization: last_attempt(&latest).and_then(measure),
-        ..JobDetails::new(&answer, &latest.attempts, &outputs, task.as_ref(), &warnings)
+        utilization: last_attempt(&latest_attempts).and_then(measure_utilization),
+        ..JobDetails::new(
+            &job_response,
+            &latest_attempts.attempts,
+            &outputs,
+            task_metrics.as_ref(),
+            &warnings,
+        )
     })
 }
 
@@ -57,8 +81,8 @@ struct JobData {
     series: Vec<v1::MetricSeries>,
 }
 
-fn last_attempt(latest: &v1::AttemptsResponse) -> Option<&v1::Attempt> {
-    latest.attempts.iter().max_by_key(|attempt| attempt.allocation_id)
+fn last_attempt(latest_attempts: &v1::AttemptsResponse) -> Option<&v1::Attempt> {
+    latest_attempts.attempts.iter().max_by_key(|attempt| attempt.allocation_id)
 }
 
 async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
@@ -67,28 +91,28 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
         ..v1::Page::default()
     };
     let request = v1::AttemptsRequest { job_id, tasks: None, page: Some(page) };
-    let latest = cluster.client.attempts(request).await?;
-    let mut answer = cluster.client.job(v1::GetJobRequest { job_id }).await?;
-    if let Some(search) = &mut answer.search {
+    let latest_attempts = cluster.client.attempts(request).await?;
+    let mut job_response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
+    if let Some(search) = &mut job_response.search {
         view::search::update(search, &metrics::latest_or_warn(cluster, &[job_id]).await);
     }
-    let job = answer.job.clone().unwrap_or_default();
+    let job = job_response.job.clone().unwrap_or_default();
     let outputs = if job.archived {
         v1::ListOutputsResponse::default()
     } else {
-        outputs(cluster, &job, &answer.spec, COLLECTION_WAIT).await
+        outputs(cluster, &job, &job_response.spec, COLLECTION_WAIT).await
     };
-    let mut warnings = match JobSpec::from_json(&answer.spec) {
+    let mut warnings = match JobSpec::from_json(&job_response.spec) {
         Ok(spec) if job.attempt > 0 || job.is_array => warnings(cluster, job_id, &spec).await,
         Ok(_) | Err(_) => Vec::new(),
     };
-    // `yard results` has the metrics of an array.
+    // The metrics of an array are omitted here: `yard results` shows them.
     let has_metrics = !job.is_array && job.attempt > 0;
-    let task =
+    let task_metrics =
         metrics::latest_or_warn(cluster, has_metrics.then_some(job_id).as_slice()).await.pop();
-    warnings.extend(view::metrics::warnings(&task));
+    warnings.extend(view::metrics::warnings(&task_metrics));
     let mut series = Vec::new();
-    if let Some(attempt) = last_attempt(&latest) {
+    if let Some(attempt) = last_attempt(&latest_attempts) {
         let request = v1::ReadMetricsRequest {
             job_id,
             tasks: attempt.tasks,
@@ -100,42 +124,52 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
         // Coordinators before 0.6.0 record no metrics.
         series = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
-    Ok(JobData { answer, latest, outputs, task, warnings, series })
+    Ok(JobData {
+        answer: job_response,
+        latest: latest_attempts,
+        outputs,
+        task: task_metrics,
+        warnings,
+        series,
+    })
 }
 
-/// The state of a word, in any case.
+/// Parses the name of a job state, ignoring case. Returns its `v1::JobState` number.
 ///
 /// # Errors
 /// If no state has this name.
-pub fn state(word: &str) -> Result<i32, Error> {
-    let name = format!("JOB_STATE_{}", word.trim().to_uppercase());
-    let found = v1::JobState::from_str_name(&name);
-    let found = found.filter(|state| *state != v1::JobState::Unspecified);
-    let hint = "valid states: queued, preparing, running, stopping, succeeded, failed, cancelled";
-    let bad = || Error::invalid(format!("unknown job state {word:?}"), hint);
-    found.map(i32::from).ok_or_else(bad)
+pub fn state(state_name: &str) -> Result<i32, Error> {
+    let protobuf_name = format!("JOB_STATE_{}", state_name.trim().to_uppercase());
+    let parsed_state = v1::JobState::from_str_name(&protobuf_name);
+    let parsed_state = parsed_state.filter(|state| *state != v1::JobState::Unspecified);
+    let fix = "valid states: queued, preparing, running, stopping, succeeded, failed, cancelled";
+    let unknown_state_error = || Error::invalid(format!("unknown job state {state_name:?}"), fix);
+    parsed_state.map(i32::from).ok_or_else(unknown_state_error)
 }
 
-/// The warnings of a job's last attempt. A job that cannot have any costs no call.
+/// The warnings of a job's last attempt. Makes no API call if the spec rules out any warning.
 pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<String> {
     let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
-    let has_progress = spec.search.is_some() || spec.batch.is_some();
+    let reports_progress = spec.search.is_some() || spec.batch.is_some();
     if spec.notify.is_empty()
         && !is_gang
-        && !has_progress
+        && !reports_progress
         && spec.resources.gpu_request().parts() == 0
-        && spec.checkpoint.as_ref().is_none_or(|it| it.signal.is_none())
+        && spec.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.signal.is_none())
     {
         return Vec::new();
     }
-    // The rest of the output is useful without them.
-    let answer = cluster.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
-    let explanation = answer.ok().and_then(|answer| answer.explanation).unwrap_or_default();
+    // Ignore a failure: the other details are useful without the warnings.
+    let response = cluster.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
+    let explanation = response.ok().and_then(|response| response.explanation).unwrap_or_default();
     let warnings = view::remark::warnings(&explanation);
     // Workers report skipped files with their metrics.
-    let workers =
+    let worker_metrics =
         metrics::latest_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice()).await;
-    warnings.map(yard_present::text::harmless).chain(view::metrics::warnings(&workers)).collect()
+    warnings
+        .map(yard_present::text::harmless)
+        .chain(view::metrics::warnings(&worker_metrics))
+        .collect()
 }
 
 /// All attempts of a job, newest first.
@@ -144,18 +178,19 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
 /// If the job is unknown, or no coordinator answers.
 pub async fn attempts(cluster: &Cluster, job_id: u64) -> Result<Rows<v1::Attempt>, Error> {
     all_pages(
-        |it| cluster.notify(it),
+        |notice| cluster.notify(notice),
         |page| async move {
             let request =
                 v1::AttemptsRequest { job_id, page: Some(page), ..v1::AttemptsRequest::default() };
-            let answer = cluster.client.attempts(request).await?;
-            Ok((answer.attempts, answer.page))
+            let response = cluster.client.attempts(request).await?;
+            Ok((response.attempts, response.page))
         },
     )
     .await
 }
 
-/// The tasks of a job in these states; none: in all.
+/// The job's tasks that are in one of `states`, or all tasks if `states` is empty. Each `TaskRun`
+/// is a range of consecutive tasks with the same state and attempt.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
@@ -166,12 +201,12 @@ pub async fn task_runs(
 ) -> Result<Vec<v1::TaskRun>, Error> {
     let request = v1::ListTasksRequest { job_id, states: states.to_vec(), ..Default::default() };
     let Rows { rows: runs, .. } = all_pages(
-        |it| cluster.notify(it),
+        |notice| cluster.notify(notice),
         |page| {
             let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
             async move {
-                let answer = cluster.client.tasks(request).await?;
-                Ok((answer.runs, answer.page))
+                let response = cluster.client.tasks(request).await?;
+                Ok((response.runs, response.page))
             }
         },
     )
@@ -179,33 +214,34 @@ pub async fn task_runs(
     Ok(runs)
 }
 
-/// A job or a task, as one side of a comparison.
+/// Reads a job or a task as one side of a `yard diff` comparison.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
 pub async fn side(cluster: &Cluster, selector: &str) -> Result<Side, Error> {
-    let chosen = resolve_one(cluster, selector).await?;
-    let job_id = chosen.job;
-    let index = chosen.only_task()?;
+    let selected_job = resolve_one(cluster, selector).await?;
+    let job_id = selected_job.job;
+    let task_index = selected_job.only_task()?;
     let details = cluster.client.job(v1::GetJobRequest { job_id }).await?;
-    let mut side = Side { label: chosen.to_string(), details, ..Side::default() };
-    if let Some(first) = index {
+    let mut side = Side { label: selected_job.to_string(), details, ..Side::default() };
+    if let Some(first) = task_index {
         let request = v1::ListTasksRequest {
             job_id,
             tasks: Some(v1::TaskRange { first, len: 1 }),
             ..Default::default()
         };
-        let missing = || Error::new(ErrorKind::NotFound, format!("there is no task {chosen}"), "");
-        side.task = Some(cluster.client.tasks(request).await?.runs.pop().ok_or_else(missing)?);
+        let no_such_task =
+            || Error::new(ErrorKind::NotFound, format!("there is no task {selected_job}"), "");
+        side.task = Some(cluster.client.tasks(request).await?.runs.pop().ok_or_else(no_such_task)?);
     }
     let is_array = side.details.job.as_ref().is_some_and(|job| job.is_array);
-    if is_array && index.is_none() {
+    if is_array && task_index.is_none() {
         cluster.note(format!("to compare the metrics of an array, select a task: '{job_id}[N]'"));
     }
-    for task in metrics::latest_or_warn(cluster, &[job_id]).await {
-        side.packages.extend(task.packages);
-        if !is_array || index == Some(task.task) {
-            side.values = task.values;
+    for task_metrics in metrics::latest_or_warn(cluster, &[job_id]).await {
+        side.packages.extend(task_metrics.packages);
+        if !is_array || task_index == Some(task_metrics.task) {
+            side.values = task_metrics.values;
         }
     }
     Ok(side)
@@ -229,44 +265,47 @@ pub async fn runs_of<'a>(
     if spec.is_none() {
         cluster.note(format!("cannot read the parameters of job {}; upgrade this client", job.id));
     }
-    for group in task_runs(cluster, job.id, &[]).await? {
-        let range = group.tasks.unwrap_or_default();
-        for task in
+    for task_group in task_runs(cluster, job.id, &[]).await? {
+        let range = task_group.tasks.unwrap_or_default();
+        for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
         {
-            let parameters = view::results::parameters(&details, spec.as_ref(), task);
-            runs.push(Run { job, task: Some((task, group.state)), parameters });
+            let parameters = view::results::parameters(&details, spec.as_ref(), task_index);
+            runs.push(Run { job, task: Some((task_index, task_group.state)), parameters });
         }
     }
-    let missing = (job.task_count as usize).saturating_sub(runs.len());
-    if missing > 0 {
-        cluster.note(format!("{missing} further tasks of job {} are not shown", job.id));
+    let omitted_count = (job.task_count as usize).saturating_sub(runs.len());
+    if omitted_count > 0 {
+        cluster.note(format!("{omitted_count} further tasks of job {} are not shown", job.id));
     }
     Ok(runs)
 }
 
 /// The outputs of a job's last attempt, and the undeclared files of all attempts. For an array,
-/// only the outputs that need attention. A failure is returned as a row without a name. Nodes that
-/// are still collecting files get up to `wait`.
+/// only the outputs that have a warning. An error is returned as an output without a name. If the
+/// job has finished and nodes are still collecting its files, waits for them for up to `timeout`.
 pub async fn outputs(
     cluster: &Cluster,
     job: &v1::Job,
     spec: &str,
-    wait: Duration,
+    timeout: Duration,
 ) -> v1::ListOutputsResponse {
     let Ok(spec) = JobSpec::from_json(spec) else { return Default::default() };
-    let until = Instant::now() + wait;
-    let mut pause = Duration::from_millis(5);
+    let deadline = Instant::now() + timeout;
+    let mut poll_interval = Duration::from_millis(5);
     loop {
-        let found = list_outputs(cluster, job, &spec).await.unwrap_or_else(|failure| {
-            let outputs = vec![v1::JobOutput { problem: failure.message, ..Default::default() }];
+        let response = list_outputs(cluster, job, &spec).await.unwrap_or_else(|error| {
+            let outputs = vec![v1::JobOutput { problem: error.message, ..Default::default() }];
             v1::ListOutputsResponse { outputs, ..Default::default() }
         });
-        if found.busy_nodes.is_empty() || !has_ended(job) || Instant::now() + pause > until {
-            return found;
+        if response.busy_nodes.is_empty()
+            || !has_ended(job)
+            || Instant::now() + poll_interval > deadline
+        {
+            return response;
         }
-        sleep(pause).await;
-        pause *= 2;
+        sleep(poll_interval).await;
+        poll_interval *= 2;
     }
 }
 
@@ -277,25 +316,24 @@ async fn list_outputs(
 ) -> Result<v1::ListOutputsResponse, Error> {
     let has_outputs = spec.outputs.0.values().any(Output::is_stored);
     let has_temporary_workdir = spec.code.is_some() || spec.container().is_some();
-    let request = |warnings_only| v1::ListOutputsRequest {
-        job_id: job.id,
-        warnings_only,
-        ..Default::default()
-    };
-    let mut found = v1::ListOutputsResponse::default();
+    // The last attempt's outputs, and the problems of all attempts.
+    let full_request = v1::ListOutputsRequest { job_id: job.id, ..Default::default() };
+    let warnings_request =
+        v1::ListOutputsRequest { job_id: job.id, warnings_only: true, ..Default::default() };
+    let mut response = v1::ListOutputsResponse::default();
     if job.attempt == 0 {
-        return Ok(found);
+        return Ok(response);
     }
     if job.is_array && (has_outputs || has_temporary_workdir) {
-        return Ok(cluster.client.outputs(request(true)).await?);
+        return Ok(cluster.client.outputs(warnings_request).await?);
     }
     if has_outputs || has_temporary_workdir && has_ended(job) {
-        found = cluster.client.outputs(request(false)).await?;
+        response = cluster.client.outputs(full_request).await?;
     }
     if has_temporary_workdir && job.attempt > 1 {
-        found.undeclared = cluster.client.outputs(request(true)).await?.undeclared;
+        response.undeclared = cluster.client.outputs(warnings_request).await?.undeclared;
     }
-    Ok(found)
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -306,8 +344,8 @@ mod tests {
     fn states_are_read_in_any_case() {
         assert_eq!(state("running").unwrap(), i32::from(v1::JobState::Running));
         assert_eq!(state(" Failed ").unwrap(), i32::from(v1::JobState::Failed));
-        for bad in ["", "unspecified", "done"] {
-            assert_eq!(state(bad).unwrap_err().kind, ErrorKind::Invalid, "{bad}");
+        for invalid_name in ["", "unspecified", "done"] {
+            assert_eq!(state(invalid_name).unwrap_err().kind, ErrorKind::Invalid, "{invalid_name}");
         }
     }
 }

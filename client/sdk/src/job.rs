@@ -21,8 +21,8 @@ pub struct Job {
 }
 
 impl Cluster {
-    /// Checks a job, uploads its code, and submits it. Relative paths count from the current
-    /// directory. It blocks its thread while it hashes the code.
+    /// Checks a job, uploads its code, and submits it. Relative paths are resolved against the
+    /// current directory. Blocks its thread while it hashes the code.
     ///
     /// # Errors
     /// If the job is invalid, its code cannot be uploaded, or the cluster refuses it.
@@ -30,15 +30,15 @@ impl Cluster {
         let connect = || std::future::ready(Ok(self.clone()));
         let prepared = submit::prepare(draft::read(source)?, connect).await?;
         prepared.unchecked.notes().for_each(|note| self.note(note.clone()));
-        let answer = submit::send(self, &prepared, source.strict).await?;
+        let response = submit::send(self, &prepared, source.strict).await?;
         self.remember_members();
-        Ok(Job { cluster: self.clone(), id: answer.job_id })
+        Ok(Job { cluster: self.clone(), id: response.job_id })
     }
 
     /// The job that a selector names: an id, a name, `last` or `@2`.
     ///
     /// # Errors
-    /// If the selector is invalid, or no job has that name. An id is not looked up.
+    /// If the selector is invalid, or no job has that name. The existence of an id is not checked.
     pub async fn job(&self, selector: &str) -> Result<Job, Error> {
         let selected = resolve_one(self, selector).await?;
         if !selected.tasks.is_empty() {
@@ -60,8 +60,8 @@ impl Job {
     /// # Errors
     /// If the call fails.
     pub async fn status(&self) -> Result<v1::Job, Error> {
-        let answer = self.cluster.client.job(v1::GetJobRequest { job_id: self.id }).await?;
-        Ok(answer.job.ok_or(ClientError::Incomplete("job"))?)
+        let response = self.cluster.client.job(v1::GetJobRequest { job_id: self.id }).await?;
+        Ok(response.job.ok_or(ClientError::Incomplete("job"))?)
     }
 
     /// Follows the logs of the job; for an array, those of its first task.
@@ -69,13 +69,14 @@ impl Job {
         LogFollower::new(&self.cluster, self.id, None)
     }
 
-    /// Waits until the job has ended, successfully or not, and returns its final state.
+    /// Waits until the job has finished, successfully or not, and returns its final state.
     ///
     /// # Errors
     /// If the call fails.
     pub async fn wait(&self) -> Result<v1::Job, Error> {
-        let mut ended = wait::until_ended(&self.cluster, &[self.id], false).await?;
-        Ok(ended.pop().ok_or(ClientError::Incomplete("job"))?)
+        let return_on_any = false;
+        let mut finished_jobs = wait::until_ended(&self.cluster, &[self.id], return_on_any).await?;
+        Ok(finished_jobs.pop().ok_or(ClientError::Incomplete("job"))?)
     }
 
     /// Waits until the job has succeeded.
@@ -97,9 +98,9 @@ impl Job {
     /// If the call fails.
     pub async fn why(&self) -> Result<String, Error> {
         let request = v1::ExplainRequest { job_id: self.id, task_index: None };
-        let mut answer = self.cluster.client.explain(request).await?;
-        let files = hints::add(&self.cluster, &mut answer).await.map(|line| line + "\n");
-        Ok(view::explain::render(&answer) + &files.unwrap_or_default())
+        let mut response = self.cluster.client.explain(request).await?;
+        let files_note = hints::add(&self.cluster, &mut response).await.map(|line| line + "\n");
+        Ok(view::explain::render(&response) + &files_note.unwrap_or_default())
     }
 
     /// Cancels the job, without waiting until it has stopped.
@@ -120,11 +121,12 @@ impl Job {
     pub async fn download(&self, path: &str, to: impl AsRef<Path>) -> Result<Summary, Error> {
         let place = Place::Job { job: self.id.to_string(), path: path.into() };
         let to = to.as_ref();
+        let per_node = false;
         let summary =
-            download::get(&self.cluster, &place, &FileScope::default(), Some(to), false).await?;
-        let Some(first) = summary.missing.first() else { return Ok(summary) };
+            download::get(&self.cluster, &place, &FileScope::default(), Some(to), per_node).await?;
+        let Some(first_missing) = summary.missing.first() else { return Ok(summary) };
         let count = summary.missing.len();
-        let message = format!("{} is incomplete ({count} missing): {first}", to.display());
+        let message = format!("{} is incomplete ({count} missing): {first_missing}", to.display());
         Err(Error::new(ErrorKind::Incomplete, message, "repeat the download to resume it"))
     }
 }

@@ -1,4 +1,4 @@
-//! The Rust SDK of Trainyard: everything that a client needs between a job file and the API.
+//! The Rust SDK of Trainyard: builds and submits jobs, follows them, and downloads their files.
 //!
 //! Start with [`Cluster::connect`], [`Cluster::submit`] and [`Job`]; `docs/rust-sdk.md` has an
 //! example. The SDK never prints or reads the terminal: it returns an [`Error`], and passes each
@@ -7,11 +7,11 @@
 //! The modules are the steps that the high-level API and the `yard` program are built from:
 //!
 //! - [`context`] reads the user's clusters and certificates, and [`credential`] those of a service
-//!   account; [`select`] and [`tasks`] resolve names such as `last` and `812[3-7]`.
+//!   account; [`select`] and [`tasks`] resolve job selectors such as `last` and `812[3-7]`.
 //! - [`draft`] builds a job from files and fields, [`code`] scans and uploads its files, and
 //!   [`submit`] sends it.
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
-//!   downloads. [`inspect`] reads its details, and [`retry`] submits it again.
+//!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
 //! - [`batchai`] translates the files of Azure Batch AI.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]

@@ -6,18 +6,19 @@ use crate::select::SelectedJob;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
-/// Jobs in one request for latest values.
+/// The maximum number of jobs in one request for latest values.
 const JOBS_PER_REQUEST: usize = 1_000;
 
-/// Reads a job's series page by page, and then follows them.
+/// Reads a job's metric series page by page. One pass reads the pages of all selected tasks, and
+/// each further pass reads the points that have arrived since.
 #[derive(Debug)]
 pub struct MetricReader {
     cluster: Cluster,
     job: SelectedJob,
     request: v1::ReadMetricsRequest,
-    /// The first response of the current pass over the tasks.
+    /// The first response of the current pass. Its cursor is where the next pass starts.
     first: Option<v1::ReadMetricsResponse>,
-    /// The index of the last point that was returned of each series.
+    /// For each series, the index of the last point that was returned.
     returned: BTreeMap<SeriesId, u64>,
     is_finished: bool,
     /// Explanations of values that are missing.
@@ -33,59 +34,57 @@ struct SeriesId {
 }
 
 impl MetricReader {
-    /// `filter` selects names, steps, an attempt or a rank.
+    /// Creates a reader. `filter` selects metric names, steps, an attempt or a rank.
     #[must_use]
     pub fn new(
         cluster: &Cluster,
         job: SelectedJob,
         filter: v1::ReadMetricsRequest,
     ) -> MetricReader {
-        let bounds = job
-            .tasks
-            .iter()
-            .map(|it| it.first)
-            .min()
-            .zip(job.tasks.iter().map(|it| it.end()).max());
-        let tasks = bounds.map(|(first, end)| v1::TaskRange { first, len: end - first });
+        let first_task = job.tasks.iter().map(|range| range.first).min();
+        let end_task = job.tasks.iter().map(|range| range.end()).max();
+        let tasks =
+            first_task.zip(end_task).map(|(first, end)| v1::TaskRange { first, len: end - first });
         let request = v1::ReadMetricsRequest { job_id: job.job, tasks, page: None, ..filter };
-        let (first, returned, is_finished, warnings) = Default::default();
         MetricReader {
             cluster: cluster.clone(),
             job,
             request,
-            first,
-            returned,
-            is_finished,
-            warnings,
+            first: None,
+            returned: BTreeMap::new(),
+            is_finished: false,
+            warnings: BTreeSet::new(),
         }
     }
 
-    /// The series of the next few tasks. None: all were read. Later calls then return the points
-    /// that have arrived since, and none of them twice.
+    /// The series of the next page of tasks, or `None` at the end of a pass. Later calls then
+    /// return the points that have arrived since. No point is returned twice.
     ///
     /// # Errors
     /// If the job is unknown, or no coordinator answers.
     pub async fn next_page(&mut self) -> Result<Option<Vec<v1::MetricSeries>>, Error> {
-        if let Some(first) = self.first.take_if(|_| self.request.page.is_none()) {
-            (self.request.cursor, self.is_finished) = (first.cursor, first.job_finished);
+        let was_last_page = self.request.page.is_none();
+        if let Some(first_response) = self.first.take_if(|_| was_last_page) {
+            self.request.cursor = first_response.cursor;
+            self.is_finished = first_response.job_finished;
             return Ok(None);
         }
-        let mut answer = self.cluster.client.metrics(self.request.clone()).await?;
-        self.request.page = next_page(answer.page.take());
-        self.warnings.extend(answer.warnings.drain(..));
-        let mut all = std::mem::take(&mut answer.series);
-        self.first.get_or_insert(answer);
-        all.retain_mut(|series| {
+        let mut response = self.cluster.client.metrics(self.request.clone()).await?;
+        self.request.page = next_page(response.page.take());
+        self.warnings.extend(response.warnings.drain(..));
+        let mut page_series = std::mem::take(&mut response.series);
+        self.first.get_or_insert(response);
+        page_series.retain_mut(|series| {
             let v1::MetricSeries { task, attempt, rank, .. } = *series;
             let id = SeriesId { task, attempt, rank, name: series.name.clone() };
-            let known = self.returned.get(&id).copied();
-            series.points.retain(|point| Some(point.index) > known);
+            let last_index = self.returned.get(&id).copied();
+            series.points.retain(|point| Some(point.index) > last_index);
             self.returned.extend(series.points.last().map(|point| (id, point.index)));
-            let is_selected =
-                self.job.tasks.is_empty() || self.job.tasks.iter().any(|it| it.contains(task));
+            let is_selected = self.job.tasks.is_empty()
+                || self.job.tasks.iter().any(|range| range.contains(task));
             is_selected && !series.points.is_empty()
         });
-        Ok(Some(all))
+        Ok(Some(page_series))
     }
 
     /// Whether the job had finished before the last complete pass began.
@@ -95,44 +94,44 @@ impl MetricReader {
     }
 }
 
-/// The last values of all tasks of these jobs.
+/// The latest metric values of all tasks of these jobs.
 ///
 /// # Errors
 /// If no coordinator answers.
-pub async fn latest(cluster: &Cluster, jobs: &[u64]) -> Result<v1::LatestMetricsResponse, Error> {
-    let mut all = v1::LatestMetricsResponse::default();
-    for jobs in jobs.chunks(JOBS_PER_REQUEST) {
+pub async fn latest(
+    cluster: &Cluster,
+    job_ids: &[u64],
+) -> Result<v1::LatestMetricsResponse, Error> {
+    let mut combined = v1::LatestMetricsResponse::default();
+    for id_batch in job_ids.chunks(JOBS_PER_REQUEST) {
         let mut page = Some(v1::Page::default());
         while page.is_some() {
-            let answer = match cluster
-                .client
-                .latest_metrics(v1::LatestMetricsRequest { job_ids: jobs.into(), page })
-                .await
-            {
+            let request = v1::LatestMetricsRequest { job_ids: id_batch.into(), page };
+            let response = match cluster.client.latest_metrics(request).await {
                 // Coordinators before 0.6.0 have no metrics.
-                Err(yard_client::ClientError::Refused(it))
-                    if it.status == yard_client::UNIMPLEMENTED =>
+                Err(yard_client::ClientError::Refused(refusal))
+                    if refusal.status == yard_client::UNIMPLEMENTED =>
                 {
-                    return Ok(all);
+                    return Ok(combined);
                 }
-                answer => answer?,
+                result => result?,
             };
-            all.tasks.extend(answer.tasks);
-            all.warnings.extend(answer.warnings);
-            page = next_page(answer.page);
+            combined.tasks.extend(response.tasks);
+            combined.warnings.extend(response.warnings);
+            page = next_page(response.page);
         }
     }
-    all.warnings.sort();
-    all.warnings.dedup();
-    Ok(all)
+    combined.warnings.sort();
+    combined.warnings.dedup();
+    Ok(combined)
 }
 
-/// As [`latest`], for callers that can do without metrics: problems become warnings.
-pub async fn latest_or_warn(cluster: &Cluster, jobs: &[u64]) -> Vec<v1::TaskMetrics> {
+/// Like [`latest`], for callers that can do without metrics: errors are sent as warnings.
+pub async fn latest_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskMetrics> {
     let warn = |error: &Error| cluster.warn(format!("cannot show metrics: {}", error.message));
-    let found = latest(cluster, jobs).await.inspect_err(warn).unwrap_or_default();
-    found.warnings.into_iter().for_each(|text| cluster.warn(text));
-    found.tasks
+    let response = latest(cluster, job_ids).await.inspect_err(warn).unwrap_or_default();
+    response.warnings.into_iter().for_each(|text| cluster.warn(text));
+    response.tasks
 }
 
 fn next_page(info: Option<v1::PageInfo>) -> Option<v1::Page> {

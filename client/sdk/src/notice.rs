@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use yard_present::text;
 use yard_runtime::download::Report;
 
-/// Notes, missing files and tasks that the text of one notice lists. The rest is counted.
+/// The maximum number of notes, missing files or tasks that one notice lists. The rest are only
+/// counted.
 const LINES_MAX: usize = 100;
 
-/// Something that the user may want to know. It displays as the lines that `yard` prints. The text
-/// may come from a job: pass it through [`text::harmless`] before it reaches a terminal.
+/// An informational message for the user. Its `Display` form is the text that `yard` prints. That
+/// text may come from a job: pass it through [`text::harmless`] before it reaches a terminal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notice {
@@ -19,32 +20,32 @@ pub enum Notice {
     Warning(String),
     /// An upload of code begins.
     Uploading {
-        /// The size of the files that the cluster lacks.
+        /// The total size of the files that the cluster does not have yet.
         bytes: u64,
         /// The directory that is uploaded.
         root: PathBuf,
     },
     /// A single file was downloaded.
     FileDownloaded {
-        /// Where it was written.
+        /// The local path of the file.
         path: PathBuf,
-        /// Its size.
+        /// The size of the file.
         bytes: u64,
     },
     /// A directory was downloaded, perhaps in part.
     DirectoryDownloaded {
-        /// Where it was written.
+        /// The local path of the directory.
         path: PathBuf,
-        /// What arrived, and what is missing.
+        /// The totals of the download, and the missing files.
         report: Report,
     },
-    /// The files of a task could not be downloaded: their destination, and the cause.
+    /// The files of a task could not be downloaded. The text has their destination and the cause.
     Missing(String),
-    /// A download from several tasks has ended, and lacks files of some.
+    /// A download from several tasks has finished, and the files of some tasks are missing.
     TasksIncomplete {
-        /// Where it was written.
+        /// The local path of the download.
         path: PathBuf,
-        /// The indices of those tasks.
+        /// The indices of the tasks with missing files.
         incomplete: Vec<u32>,
         /// The number of tasks in the download.
         tasks: usize,
@@ -66,40 +67,41 @@ impl fmt::Display for Notice {
                 f.write_str(&lines(path, report).join("\n"))
             }
             Notice::Missing(text) => write!(f, "missing: {text}"),
-            Notice::TasksIncomplete { path, incomplete, tasks } => {
-                let listed: Vec<_> =
+            Notice::TasksIncomplete { path, incomplete, tasks: task_count } => {
+                let listed_indices: Vec<_> =
                     incomplete.iter().take(LINES_MAX).map(u32::to_string).collect();
                 write!(
                     f,
-                    "error: {} is incomplete for {} of {tasks} tasks: {}",
+                    "error: {} is incomplete for {} of {task_count} tasks: {}",
                     path.display(),
                     incomplete.len(),
-                    listed.join(", ")
+                    listed_indices.join(", ")
                 )
             }
         }
     }
 }
 
-fn lines(to: &Path, report: &Report) -> Vec<String> {
-    let to = to.display();
-    let files = report.files;
-    let noun = if files == 1 { "file" } else { "files" };
-    let mut summary = format!("{to}: {files} {noun}, {}", text::bytes(report.bytes));
-    let nodes = report.by_node.iter().filter(|(_, count)| *count > 0);
-    let nodes: Vec<String> = nodes.map(|(node, count)| format!("{count} on {node}")).collect();
-    if nodes.len() > 1 {
-        summary.push_str(&format!(", merged from {}", nodes.join(", ")));
+fn lines(destination: &Path, report: &Report) -> Vec<String> {
+    let destination = destination.display();
+    let file_count = report.files;
+    let noun = if file_count == 1 { "file" } else { "files" };
+    let mut summary = format!("{destination}: {file_count} {noun}, {}", text::bytes(report.bytes));
+    let node_counts = report.by_node.iter().filter(|(_, count)| *count > 0);
+    let node_counts: Vec<String> =
+        node_counts.map(|(node, count)| format!("{count} on {node}")).collect();
+    if node_counts.len() > 1 {
+        summary.push_str(&format!(", merged from {}", node_counts.join(", ")));
     }
     let mut lines = vec![summary];
-    for (label, all) in [("note", &report.notes), ("missing", &report.missing)] {
-        lines.extend(all.iter().take(LINES_MAX).map(|line| format!("{label}: {line}")));
-        if all.len() > LINES_MAX {
-            lines.push(format!("{label}: and {} more", all.len() - LINES_MAX));
+    for (label, entries) in [("note", &report.notes), ("missing", &report.missing)] {
+        lines.extend(entries.iter().take(LINES_MAX).map(|line| format!("{label}: {line}")));
+        if entries.len() > LINES_MAX {
+            lines.push(format!("{label}: and {} more", entries.len() - LINES_MAX));
         }
     }
     if !report.missing.is_empty() {
-        lines.push(format!("error: {to} is incomplete"));
+        lines.push(format!("error: {destination} is incomplete"));
     }
     lines
 }
@@ -116,8 +118,8 @@ mod tests {
             Notice::DirectoryDownloaded { path: "out".into(), report }.to_string(),
             "out: 1 file, 3B\nmissing: b: n2 is down\nerror: out is incomplete"
         );
-        let tasks =
+        let notice =
             Notice::TasksIncomplete { path: "out".into(), incomplete: vec![1, 4], tasks: 5 };
-        assert_eq!(tasks.to_string(), "error: out is incomplete for 2 of 5 tasks: 1, 4");
+        assert_eq!(notice.to_string(), "error: out is incomplete for 2 of 5 tasks: 1, 4");
     }
 }

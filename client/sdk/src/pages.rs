@@ -5,9 +5,9 @@ use crate::notice::Notice;
 use yard_client::ClientError;
 use yard_proto::v1;
 
-/// Rows of one page.
+/// The number of rows that are requested per page.
 const PAGE_SIZE: u32 = 1_000;
-/// Rows of one list.
+/// The number of rows after which no further page is read.
 pub(crate) const ROWS_MAX: usize = 200_000;
 
 /// The rows of a list.
@@ -19,22 +19,22 @@ pub struct Rows<T> {
     pub now: v1::Stamp,
 }
 
-/// Calls `page` for each page of a list. After 200,000 rows it stops, with a notice.
+/// Calls `fetch_page` for each page of a list. Stops after 200,000 rows, and then sends a notice.
 ///
 /// # Errors
 /// If the call fails.
 pub async fn all_pages<T, F>(
     notify: impl FnOnce(Notice),
-    mut page: impl FnMut(v1::Page) -> F,
+    mut fetch_page: impl FnMut(v1::Page) -> F,
 ) -> Result<Rows<T>, Error>
 where
     F: Future<Output = Result<(Vec<T>, Option<v1::PageInfo>), ClientError>>,
 {
     let mut rows = Vec::new();
-    let mut next = v1::Page { size: PAGE_SIZE, ..v1::Page::default() };
+    let mut next_page = v1::Page { size: PAGE_SIZE, ..v1::Page::default() };
     loop {
-        let (more, info) = page(next.clone()).await?;
-        rows.extend(more);
+        let (page_rows, info) = fetch_page(next_page.clone()).await?;
+        rows.extend(page_rows);
         let info = info.unwrap_or_default();
         let now = info.now.unwrap_or_default();
         if info.next_key.is_empty() {
@@ -44,7 +44,7 @@ where
             notify(Notice::Note(format!("only the first {} rows are shown", rows.len())));
             return Ok(Rows { rows, now });
         }
-        next.after_key = info.next_key;
-        next.applied_index = info.applied_index;
+        next_page.after_key = info.next_key;
+        next_page.applied_index = info.applied_index;
     }
 }

@@ -10,39 +10,39 @@ use yard_common::spec::producer::strip_best;
 use yard_present::view;
 use yard_proto::v1;
 
-/// Jobs that one command line may name.
+/// The maximum number of jobs that one command may select.
 const JOBS_MAX: usize = 10_000;
-/// How far back `@2` and names reach.
+/// The largest `N` in the selector `@N`.
 const RECENT_MAX: u32 = 1_000;
 
-/// Which job.
+/// A reference to a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobRef {
-    /// By id.
+    /// The job with this id.
     Id(u64),
-    /// The user's last one is 1, the one before it 2.
+    /// One of the user's recent jobs: 1 is the newest, 2 is the one before it, and so on.
     Recent(u32),
-    /// The user's newest one of this name.
+    /// The newest job with this name. The user's own jobs take precedence.
     Name(String),
 }
 
-/// A job, or tasks of it.
+/// A parsed selector of a job, or of some of its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
     /// The job.
     pub job: JobRef,
-    /// Empty: all tasks.
+    /// The selected tasks. Empty means all tasks.
     pub tasks: Vec<TaskRange>,
-    /// Whether it names the best trial of a search.
+    /// Whether the selector names the best trial of a search.
     pub is_best: bool,
 }
 
-/// A job that exists, or tasks of it.
+/// A selector whose job has been resolved to an id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectedJob {
     /// The id of the job.
     pub job: u64,
-    /// Empty: all tasks.
+    /// The selected tasks. Empty means all tasks.
     pub tasks: Vec<TaskRange>,
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for SelectedJob {
 }
 
 impl SelectedJob {
-    /// The job, for commands that know whole jobs only.
+    /// The job's id, for a `command` that accepts only whole jobs.
     ///
     /// # Errors
     /// If tasks are selected.
@@ -71,7 +71,7 @@ impl SelectedJob {
         }
     }
 
-    /// The one task that is meant; `None`: the job as a whole.
+    /// The index of the single selected task, or `None` if the whole job is selected.
     ///
     /// # Errors
     /// If several tasks are selected.
@@ -86,16 +86,16 @@ impl SelectedJob {
     }
 }
 
-/// Reads a selector.
+/// Parses a selector.
 ///
 /// # Errors
 /// If the text is not a selector.
 pub fn parse(text: &str) -> Result<Selector, Error> {
-    let bad = || {
+    let invalid_selector = || {
         let fix = "write an id (812), tasks (812[3-7]), `last`, `@2`, or a name";
         Error::invalid(format!("invalid job reference {text:?}"), fix)
     };
-    let bad_tasks = || {
+    let invalid_tasks = || {
         let fix = format!(
             "write tasks as 812[3] or 812[0,3-7], with at most {SPEC_ENTRIES_MAX} ascending ranges \
              and indices below {ARRAY_TASKS_MAX}"
@@ -103,43 +103,44 @@ pub fn parse(text: &str) -> Result<Selector, Error> {
         Error::invalid(format!("invalid job reference {text:?}"), fix)
     };
     let (text, is_best) = strip_best(text);
-    let (head, tasks) = match text.split_once('[').filter(|_| !is_best) {
-        Some((head, rest)) => {
-            let list = rest.strip_suffix(']').ok_or_else(bad)?;
-            (head, ranges(list).ok_or_else(bad_tasks)?)
+    let (job_text, tasks) = match text.split_once('[').filter(|_| !is_best) {
+        Some((job_text, rest)) => {
+            let list = rest.strip_suffix(']').ok_or_else(invalid_selector)?;
+            (job_text, ranges(list).ok_or_else(invalid_tasks)?)
         }
         None => (text, Vec::new()),
     };
-    let digits = !head.is_empty() && head.bytes().all(|b| b.is_ascii_digit());
-    let job = if digits {
-        JobRef::Id(head.parse().map_err(|_| bad())?)
-    } else if head == "last" {
+    let is_id = !job_text.is_empty() && job_text.bytes().all(|byte| byte.is_ascii_digit());
+    let job = if is_id {
+        JobRef::Id(job_text.parse().map_err(|_| invalid_selector())?)
+    } else if job_text == "last" {
         JobRef::Recent(1)
-    } else if let Some(count) = head.strip_prefix('@') {
-        let count = count.parse().ok().filter(|count| (1..=RECENT_MAX).contains(count));
-        JobRef::Recent(count.ok_or_else(bad)?)
-    } else if is_name(head) {
-        JobRef::Name(head.into())
+    } else if let Some(position) = job_text.strip_prefix('@') {
+        let position = position.parse().ok().filter(|position| (1..=RECENT_MAX).contains(position));
+        JobRef::Recent(position.ok_or_else(invalid_selector)?)
+    } else if is_name(job_text) {
+        JobRef::Name(job_text.into())
     } else {
-        return Err(bad());
+        return Err(invalid_selector());
     };
     Ok(Selector { job, tasks, is_best })
 }
 
-/// Reads `3`, `3-7`, `0,3-7`.
+/// Parses task ranges such as `3`, `3-7` and `0,3-7`.
 fn ranges(text: &str) -> Option<Vec<TaskRange>> {
-    let range = |part: &str| {
+    let parse_range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let number = |text: &str| {
-            let plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-            text.parse::<u32>().ok().filter(|number| plain && *number < ARRAY_TASKS_MAX)
+        let parse_index = |text: &str| {
+            let is_all_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+            text.parse::<u32>().ok().filter(|index| is_all_digits && *index < ARRAY_TASKS_MAX)
         };
-        let first = number(first)?;
-        let last = number(last)?;
+        let first = parse_index(first)?;
+        let last = parse_index(last)?;
         (first <= last).then(|| TaskRange::between(first, last + 1))
     };
-    let found: Option<Vec<TaskRange>> = text.split(',').take(SPEC_ENTRIES_MAX).map(range).collect();
-    found.filter(|_| text.split(',').count() <= SPEC_ENTRIES_MAX)
+    let task_ranges: Option<Vec<TaskRange>> =
+        text.split(',').take(SPEC_ENTRIES_MAX).map(parse_range).collect();
+    task_ranges.filter(|_| text.split(',').count() <= SPEC_ENTRIES_MAX)
 }
 
 /// Parses lists of selectors; `-` stands for the list that `job_list` returns.
@@ -150,33 +151,34 @@ pub fn parse_all(
     texts: &[String],
     job_list: impl FnOnce() -> Result<String, Error>,
 ) -> Result<Vec<Selector>, Error> {
-    let listed = if texts.iter().any(|text| text == "-") { job_list()? } else { String::new() };
-    let mut found = Vec::new();
+    let dash_list = if texts.iter().any(|text| text == "-") { job_list()? } else { String::new() };
+    let mut selectors = Vec::new();
     for text in texts {
         if text.trim().is_empty() {
+            // A blank argument is an error, not an empty list.
             parse(text)?;
         }
-        for name in names(if text == "-" { &listed } else { text }) {
-            found.push(parse(name)?);
+        for selector_text in names(if text == "-" { &dash_list } else { text }) {
+            selectors.push(parse(selector_text)?);
         }
     }
-    if found.len() > JOBS_MAX {
+    if selectors.len() > JOBS_MAX {
         return Err(Error::invalid(
             format!("cannot select more than {JOBS_MAX} jobs"),
             "select fewer jobs at a time",
         ));
     }
-    Ok(found)
+    Ok(selectors)
 }
 
-/// The names of a list: a line, a space or a comma ends one, but for a comma between tasks.
+/// Splits a list of selectors at white space and commas, except for the commas in task ranges.
 fn names(list: &str) -> Vec<&str> {
-    let mut in_tasks = false;
-    let ends = |c: char| {
-        in_tasks = (in_tasks || c == '[') && c != ']' && c != '\n';
-        c.is_whitespace() || c == ',' && !in_tasks
+    let mut is_in_brackets = false;
+    let is_separator = |c: char| {
+        is_in_brackets = (is_in_brackets || c == '[') && c != ']' && c != '\n';
+        c.is_whitespace() || c == ',' && !is_in_brackets
     };
-    list.split(ends).filter(|name| !name.is_empty()).collect()
+    list.split(is_separator).filter(|selector| !selector.is_empty()).collect()
 }
 
 /// Finds the jobs that selectors name.
@@ -185,20 +187,20 @@ fn names(list: &str) -> Vec<&str> {
 /// If a selector is invalid, or no job matches it.
 pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<SelectedJob>, Error> {
     let selectors = parse_all(texts, cluster.options.job_list)?;
-    let mut chosen = Vec::new();
+    let mut selected_jobs = Vec::new();
     for selector in selectors {
         let job = match &selector.job {
             JobRef::Id(id) => *id,
-            JobRef::Recent(count) => recent(cluster, *count).await?,
+            JobRef::Recent(position) => recent(cluster, *position).await?,
             JobRef::Name(name) => newest_named(cluster, name).await?,
         };
-        chosen.push(if selector.is_best {
+        selected_jobs.push(if selector.is_best {
             best_trial(cluster, job).await?
         } else {
             SelectedJob { job, tasks: selector.tasks }
         });
     }
-    Ok(chosen)
+    Ok(selected_jobs)
 }
 
 /// Finds the one job that a selector names.
@@ -206,9 +208,9 @@ pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<Selected
 /// # Errors
 /// If the selector is invalid, or does not match exactly one job.
 pub async fn resolve_one(cluster: &Cluster, text: &str) -> Result<SelectedJob, Error> {
-    let mut chosen = resolve(cluster, &[text.to_string()]).await?;
-    match (chosen.pop(), chosen.is_empty()) {
-        (Some(one), true) => Ok(one),
+    let mut selected_jobs = resolve(cluster, &[text.to_string()]).await?;
+    match (selected_jobs.pop(), selected_jobs.is_empty()) {
+        (Some(selected_job), true) => Ok(selected_job),
         _ => Err(Error::invalid("this command takes exactly one job", "give one job id or name")),
     }
 }
@@ -236,39 +238,41 @@ async fn best_trial(cluster: &Cluster, job_id: u64) -> Result<SelectedJob, Error
     Ok(SelectedJob { job: best.job_id, tasks: vec![TaskRange::one(best.task)] })
 }
 
-async fn recent(cluster: &Cluster, count: u32) -> Result<u64, Error> {
+/// The id of one of the user's recent jobs; `position` 1 is the newest.
+async fn recent(cluster: &Cluster, position: u32) -> Result<u64, Error> {
     let request = v1::ListJobsRequest {
-        page: Some(v1::Page { size: count, ..v1::Page::default() }),
+        page: Some(v1::Page { size: position, ..v1::Page::default() }),
         mine: true,
         newest_first: true,
         ..v1::ListJobsRequest::default()
     };
     let jobs = cluster.client.jobs(request).await?.jobs;
-    let found = usize::try_from(count).ok().and_then(|count| jobs.get(count - 1));
-    let missing = || {
+    let job = usize::try_from(position).ok().and_then(|position| jobs.get(position - 1));
+    let not_found_error = || {
         let message = format!("job not found: only {} of your jobs are on record", jobs.len());
         Error::new(ErrorKind::NotFound, message, "list them: yard ls --all")
     };
-    found.map(|job| job.id).ok_or_else(missing)
+    job.map(|job| job.id).ok_or_else(not_found_error)
 }
 
 async fn newest_named(cluster: &Cluster, name: &str) -> Result<u64, Error> {
     let mut warnings = Vec::new();
-    // One's own job goes before one of somebody else.
-    for (history, mine) in [(false, true), (false, false), (true, true), (true, false)] {
+    // Search current jobs before archived ones, and in each group the user's own jobs first.
+    for (include_history, only_mine) in [(false, true), (false, false), (true, true), (true, false)]
+    {
         let request = v1::ListJobsRequest {
             page: Some(v1::Page { size: 1, ..v1::Page::default() }),
             name: name.to_string(),
-            mine,
-            history,
+            mine: only_mine,
+            history: include_history,
             newest_first: true,
             ..v1::ListJobsRequest::default()
         };
-        let answer = cluster.client.jobs(request).await?;
-        if let Some(job) = answer.jobs.first() {
+        let response = cluster.client.jobs(request).await?;
+        if let Some(job) = response.jobs.first() {
             return Ok(job.id);
         }
-        warnings = answer.warnings;
+        warnings = response.warnings;
     }
     warnings.insert(0, format!("there is no job with the name {name}"));
     Err(Error::new(ErrorKind::NotFound, warnings.join("; "), "list the jobs: yard ls --all"))
@@ -296,7 +300,7 @@ mod tests {
 
     #[test]
     fn selectors_read_as_they_are_written() {
-        for (text, meant) in [
+        for (text, expected) in [
             ("812", "Id(812) "),
             ("812[3]", "Id(812) 3"),
             ("812[0,3-7]", "Id(812) 0,3-7"),
@@ -306,12 +310,16 @@ mod tests {
             ("llama-ft", "Name(\"llama-ft\") "),
             ("7b", "Name(\"7b\") "),
         ] {
-            assert_eq!(shown(text), meant, "{text}");
+            assert_eq!(shown(text), expected, "{text}");
         }
-        for bad in
+        for invalid_text in
             ["", "@0", "@x", "812[", "812[]", "812[7-3]", "812[-3]", "812]", "A b", "[3]", "-1"]
         {
-            assert!(shown(bad).starts_with("Invalid "), "{bad}: {}", shown(bad));
+            assert!(
+                shown(invalid_text).starts_with("Invalid "),
+                "{invalid_text}: {}",
+                shown(invalid_text)
+            );
         }
         assert!(shown(&"9".repeat(30)).starts_with("Invalid "), "too large for an id");
     }
@@ -319,25 +327,25 @@ mod tests {
     #[test]
     fn a_dash_stands_for_standard_input() {
         let texts = ["8".to_string(), "-".into()];
-        let found = parse_all(&texts, || Ok("9\n10[2]\n\nname\n".into())).unwrap();
-        assert_eq!(found.len(), 4);
+        let selectors = parse_all(&texts, || Ok("9\n10[2]\n\nname\n".into())).unwrap();
+        assert_eq!(selectors.len(), 4);
         let list = "9,10[0,3-7], 11\r\n12\t13,\n";
-        let found = parse_all(&texts, || Ok(list.into())).unwrap();
-        let ids: Vec<_> = found.iter().map(|one| one.job.clone()).collect();
+        let selectors = parse_all(&texts, || Ok(list.into())).unwrap();
+        let ids: Vec<_> = selectors.iter().map(|selector| selector.job.clone()).collect();
         assert_eq!(ids, [8, 9, 10, 11, 12, 13].map(JobRef::Id));
-        assert_eq!(found[2].tasks.len(), 2);
+        assert_eq!(selectors[2].tasks.len(), 2);
         assert_eq!(parse_all(&["8,9".to_string()], || Ok(String::new())).unwrap().len(), 2);
         assert!(parse_all(&[String::new()], || Ok(String::new())).is_err());
-        let unread = || panic!("nobody asked for standard input");
-        assert_eq!(parse_all(&texts[..1], unread).unwrap().len(), 1);
+        let panicking_reader = || panic!("nobody asked for standard input");
+        assert_eq!(parse_all(&texts[..1], panicking_reader).unwrap().len(), 1);
     }
 
     #[test]
     fn a_choice_displays_as_it_is_written() {
-        let chosen = SelectedJob { job: 8, tasks: ranges("0,3-7").unwrap() };
-        assert_eq!(chosen.to_string(), "8[0,3-7]");
-        assert!(chosen.only_task().is_err());
-        let one = SelectedJob { job: 8, tasks: ranges("3").unwrap() };
-        assert_eq!(one.only_task(), Ok(Some(3)));
+        let several_tasks = SelectedJob { job: 8, tasks: ranges("0,3-7").unwrap() };
+        assert_eq!(several_tasks.to_string(), "8[0,3-7]");
+        assert!(several_tasks.only_task().is_err());
+        let single_task = SelectedJob { job: 8, tasks: ranges("3").unwrap() };
+        assert_eq!(single_task.only_task(), Ok(Some(3)));
     }
 }

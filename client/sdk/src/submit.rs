@@ -22,9 +22,9 @@ use yard_runtime::archive::{Entry, Kind};
 /// How long to wait for the features of a cluster before problems are reported without them.
 const FEATURES_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Resolves the dependencies of a job and checks it. `connect` is called only if the job names
-/// other jobs by a selector, or if it is invalid: then the cluster's features complete the list of
-/// problems.
+/// Resolves the dependencies of a job and checks it. `connect` is called only in two cases: to
+/// resolve a dependency that is not an id, and to add the features that the cluster lacks to the
+/// problems of an invalid job.
 ///
 /// # Errors
 /// If a dependency is not found, or the job is invalid.
@@ -35,42 +35,45 @@ pub async fn prepare<F>(
 where
     F: Future<Output = Result<Cluster, Error>>,
 {
-    let is_id =
-        |name: &str| name.bytes().all(|byte| byte.is_ascii_digit() || b", ".contains(&byte));
-    let names: Vec<_> = job.jobs_before().into_iter().filter(|name| !is_id(name)).collect();
-    if !names.is_empty() {
-        resolve_dependencies(&connect().await?, names).await?;
+    let is_id_list = |selector: &str| {
+        selector.bytes().all(|byte| byte.is_ascii_digit() || b", ".contains(&byte))
+    };
+    let selectors: Vec<_> =
+        job.jobs_before().into_iter().filter(|selector| !is_id_list(selector)).collect();
+    if !selectors.is_empty() {
+        resolve_dependencies(&connect().await?, selectors).await?;
     }
     let error = match job.check(&Features::all()) {
         Ok(prepared) => return Ok(prepared),
         Err(error) => error,
     };
-    let query = async { features(&connect().await.ok()?).await };
-    match tokio::time::timeout(FEATURES_PATIENCE, query).await {
+    let fetch_cluster_features = async { features(&connect().await.ok()?).await };
+    match tokio::time::timeout(FEATURES_PATIENCE, fetch_cluster_features).await {
         Ok(Some(features)) => job.check(&features),
         Ok(None) | Err(_) => Err(error),
     }
 }
 
 /// Replaces each selector by the id of its job.
-async fn resolve_dependencies(cluster: &Cluster, names: Vec<&mut String>) -> Result<(), Error> {
-    for name in names {
-        let selected = resolve_one(cluster, name).await?;
+async fn resolve_dependencies(cluster: &Cluster, selectors: Vec<&mut String>) -> Result<(), Error> {
+    for selector in selectors {
+        let selected = resolve_one(cluster, selector).await?;
         if !selected.tasks.is_empty() {
             let message = format!("a job can depend only on whole jobs, not on {selected}");
             return Err(Error::invalid(message, format!("name {}", selected.job)));
         }
-        *name = selected.job.to_string();
+        *selector = selected.job.to_string();
     }
     Ok(())
 }
 
-/// What the jobs of a cluster may ask for; nothing if it does not say.
+/// Fetches the job features that the cluster supports. Returns `None` if the call fails, or the
+/// cluster reports none.
 async fn features(cluster: &Cluster) -> Option<Features> {
     let names = cluster.client.status(v1::StatusRequest { brief: true }).await.ok()?.features;
-    // What this program does not know, no job of it asks for.
-    let known = names.iter().filter_map(|name| Feature::find(name));
-    (!names.is_empty()).then(|| known.fold(Features::NONE, Features::with))
+    // Ignore unknown features, since no job that this client accepts can need them.
+    let known_features = names.iter().filter_map(|name| Feature::find(name));
+    (!names.is_empty()).then(|| known_features.fold(Features::NONE, Features::with))
 }
 
 /// Uploads the code of a job and submits it. Warnings become notices; with `strict`, errors.
@@ -85,27 +88,32 @@ pub async fn send(
     let code = scan(prepared)?;
     let notify = |notice| cluster.notify(notice);
     if strict {
-        // Warnings of the server are errors too, so they must be known before it is taken. A job
-        // that is refused here must not upload a file that looks like credentials.
+        // The coordinator's warnings are errors too, so get them from a dry run. Check the code
+        // first: the dry run must not upload a file that looks like credentials.
         if code.iter().any(|code| !code.warnings.is_empty()) {
-            report_warnings(notify, prepared, code.as_deref(), &[], true)?;
+            report_warnings(notify, prepared, code.as_deref(), &[], strict)?;
         }
-        let asked = send_request(cluster, prepared, code.as_ref(), true).await?;
-        report_warnings(notify, prepared, code.as_deref(), &asked.warnings, true)?;
+        let dry_run = true;
+        let dry_run_response = send_request(cluster, prepared, code.as_ref(), dry_run).await?;
+        report_warnings(notify, prepared, code.as_deref(), &dry_run_response.warnings, strict)?;
     }
-    let answer = send_request(cluster, prepared, code.as_ref(), false).await?;
+    let dry_run = false;
+    let response = send_request(cluster, prepared, code.as_ref(), dry_run).await?;
     code.iter().filter_map(|code| code.summary()).for_each(|line| cluster.note(line));
-    report_prices(notify, &answer);
-    report_warnings(notify, prepared, code.as_deref(), &answer.warnings, false)?;
-    Ok(answer)
+    report_prices(notify, &response);
+    // The job has been submitted, so warnings can no longer be errors.
+    let warnings_are_errors = false;
+    report_warnings(notify, prepared, code.as_deref(), &response.warnings, warnings_are_errors)?;
+    Ok(response)
 }
 
-/// Passes the hourly prices of the VMs that a job may start to `notify`. They are no warnings.
-pub fn report_prices(notify: impl Fn(Notice), answer: &v1::SubmitResponse) {
-    view::price::notes(&answer.prices).into_iter().map(Notice::Note).for_each(notify);
+/// Passes the hourly prices of the VMs that a job may start to `notify`. They are notes, not
+/// warnings, so `--strict` accepts them.
+pub fn report_prices(notify: impl Fn(Notice), response: &v1::SubmitResponse) {
+    view::price::notes(&response.prices).into_iter().map(Notice::Note).for_each(notify);
 }
 
-/// The files that are uploaded with a job, if it has any.
+/// Scans the files to upload with a job. Returns `None` if there are none.
 ///
 /// # Errors
 /// If the code cannot be scanned, or lacks the package list of the job.
@@ -123,27 +131,28 @@ pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
 /// Warnings about uploaded files at the path of an output, usually the download of an earlier run.
 fn stale_outputs(spec: &JobSpec, code: &CodeBundle) -> Vec<String> {
     let workdir = Path::new(spec.workdir.as_ref().map_or("", |path| path.as_str()));
-    let stale = spec.outputs.0.iter().filter_map(|(name, output)| {
+    let warnings = spec.outputs.0.iter().filter_map(|(name, output)| {
         let Output::Workdir(path) = output else { return None };
-        let full = workdir.join(path.as_str());
-        let full: PathBuf = full.components().filter(|part| *part != Component::CurDir).collect();
+        let output_path = workdir.join(path.as_str());
+        let output_path: PathBuf =
+            output_path.components().filter(|part| *part != Component::CurDir).collect();
         let is_stale = |entry: &&Entry| {
-            let uploaded = Path::new(OsStr::from_bytes(&entry.path));
+            let uploaded_path = Path::new(OsStr::from_bytes(&entry.path));
             entry.kind != Kind::Directory
-                && uploaded.starts_with(&full)
-                && !uploaded.ends_with(".gitkeep")
-                && !uploaded.ends_with(".gitignore")
+                && uploaded_path.starts_with(&output_path)
+                && !uploaded_path.ends_with(".gitkeep")
+                && !uploaded_path.ends_with(".gitignore")
         };
         code.manifest.entries().iter().find(is_stale).map(|_| {
             format!(
                 "outputs.{name}: files in {0} are uploaded with the code, so the job starts with \
                  them and they become part of its output; move them away, or add /{0} to \
                  .yardignore",
-                full.display()
+                output_path.display()
             )
         })
     });
-    stale.collect()
+    warnings.collect()
 }
 
 /// Sends a job with its scanned code. With `dry_run` the coordinator only checks it.
@@ -157,10 +166,11 @@ pub async fn send_request(
     dry_run: bool,
 ) -> Result<v1::SubmitResponse, Error> {
     let error = match code::submit(cluster, request(prepared, dry_run), code).await {
-        Ok(answer) => return Ok(answer),
+        Ok(response) => return Ok(response),
         Err(error) => error,
     };
-    // The server's lines are those of the canonical form. The same problems have their own here.
+    // The coordinator's line numbers refer to the canonical spec. Check the job locally with the
+    // cluster's features, to report the same problems with the lines of the user's file.
     if error.kind == ErrorKind::Invalid
         && let Some(features) = features(cluster).await
     {
@@ -169,7 +179,8 @@ pub async fn send_request(
     Err(error)
 }
 
-/// Refuses a package list that is not uploaded, before each node fails on it.
+/// Checks that the job's Python package list is uploaded, so that the job does not fail on its
+/// nodes instead.
 ///
 /// # Errors
 /// If the package list is not in the upload.
@@ -177,11 +188,12 @@ pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
     let Some(file) = spec.python.as_ref().map(|python| &python.file) else { return Ok(()) };
     let file = file.as_str().trim_start_matches("./");
     let entries = code.manifest.entries().iter();
-    let names: Vec<&str> = entries.filter_map(|one| std::str::from_utf8(&one.path).ok()).collect();
-    if names.contains(&file) {
+    let uploaded_paths: Vec<&str> =
+        entries.filter_map(|entry| std::str::from_utf8(&entry.path).ok()).collect();
+    if uploaded_paths.contains(&file) {
         return Ok(());
     }
-    let fix = match nearest(file, names.into_iter()) {
+    let fix = match nearest(file, uploaded_paths.into_iter()) {
         _ if code.root.join(file).exists() => {
             format!("an ignore file excludes it: add the line !/{file} to .yardignore")
         }
@@ -190,7 +202,7 @@ pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
              .python-version"
                 .into()
         }
-        Some(near) => format!("did you mean {near}?"),
+        Some(similar_path) => format!("did you mean {similar_path}?"),
         None => format!("the file must be below {}", code.root.display()),
     };
     Err(Error::invalid(format!("python: {file} is not among the uploaded files"), fix))
@@ -198,9 +210,10 @@ pub fn check_python(spec: &JobSpec, code: &CodeBundle) -> Result<(), Error> {
 
 fn request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
     v1::SubmitRequest {
-        // The same for a second try, after an upload.
+        // `code::submit` reuses this id when it repeats the request after an upload.
         request_id: request_id_bytes(new_request_id()),
-        // The text omits `workspace: default`, which must not become the user's own workspace.
+        // The canonical spec omits `workspace: default`. Name it here, or the coordinator would
+        // substitute the user's default workspace.
         workspace: prepared.named_workspace().unwrap_or_default().into(),
         spec: prepared.text(),
         format: v1::SpecFormat::Json.into(),
@@ -212,7 +225,7 @@ fn request(prepared: &PreparedJob, dry_run: bool) -> v1::SubmitRequest {
     }
 }
 
-/// Passes the warnings about a job, its code and those of the coordinator to `notify`.
+/// Passes the warnings about a job and its code, and the coordinator's warnings, to `notify`.
 ///
 /// # Errors
 /// With `strict`, if there is any warning.
@@ -220,12 +233,14 @@ pub fn report_warnings(
     notify: impl Fn(Notice),
     prepared: &PreparedJob,
     code: Option<&CodeBundle>,
-    of_server: &[v1::Warning],
+    coordinator_warnings: &[v1::Warning],
     strict: bool,
 ) -> Result<(), Error> {
-    let local = prepared.warnings.iter().chain(code.into_iter().flat_map(|code| &code.warnings));
-    let all = local.cloned().chain(of_server.iter().map(view::submission::warning));
-    let warnings: Vec<String> = all.collect();
+    let local_warnings =
+        prepared.warnings.iter().chain(code.into_iter().flat_map(|code| &code.warnings));
+    let all_warnings =
+        local_warnings.cloned().chain(coordinator_warnings.iter().map(view::submission::warning));
+    let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();
     warnings.into_iter().map(Notice::Warning).for_each(notify);
     if strict && count > 0 {

@@ -1,47 +1,52 @@
-//! What a job takes along from where it is submitted: the directory, in which its ranks start and
-//! from which its paths count, the virtual environments that are active there, and the variables
-//! that it inherits.
+//! The environment from which a job is submitted: the current directory, the active Python virtual
+//! environments, and the shell's variables. By default, the job's ranks start in that directory,
+//! and its relative paths are resolved against it.
 
 use crate::error::Error;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-/// Variables that name an active environment, the one that is found first in front.
+/// The variables that name an active Python environment, in order of precedence.
 pub(crate) const ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
-/// The place of a submission.
+/// The directory and the environment of the submitting process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SubmitContext {
     directory: PathBuf,
-    /// Why there is no directory.
+    /// Why the directory is unusable, as a phrase such as "was removed".
     lacks: Option<&'static str>,
-    /// Variables that name active environments.
+    /// The active Python environments, each as the name of its variable and its path.
     pub(crate) environments: Vec<(&'static str, String)>,
-    /// Every variable of the shell that is a text, sorted.
+    /// All environment variables that are valid UTF-8, sorted by name.
     pub(crate) variables: Vec<(String, String)>,
 }
 
 impl SubmitContext {
-    /// Those of this process.
+    /// The context of this process.
     pub(crate) fn here() -> SubmitContext {
-        let found = std::env::current_dir();
-        let lacks = match &found {
+        let current_dir = std::env::current_dir();
+        let directory_problem = match &current_dir {
             Ok(path) if path.to_str().is_none() => Some("has a name that is not UTF-8"),
             Ok(_) => None,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Some("was removed"),
             Err(_) => Some("cannot be read"),
         };
-        let path = std::env::var("PATH").unwrap_or_default();
-        let active = ENVIRONMENTS.map(|name| Some((name, std::env::var(name).ok()?)));
-        let environments = active.into_iter().flatten().collect();
-        let directory = found.unwrap_or_default();
-        let text = |(name, value): (OsString, OsString)| {
+        let search_path = std::env::var("PATH").unwrap_or_default();
+        let active_envs = ENVIRONMENTS.map(|name| Some((name, std::env::var(name).ok()?)));
+        let virtual_envs = active_envs.into_iter().flatten().collect();
+        let directory = current_dir.unwrap_or_default();
+        let to_utf8 = |(name, value): (OsString, OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         };
-        let mut variables: Vec<_> = std::env::vars_os().filter_map(text).collect();
+        let mut variables: Vec<_> = std::env::vars_os().filter_map(to_utf8).collect();
         variables.sort();
-        SubmitContext { directory, lacks, environments: in_order(environments, &path), variables }
+        SubmitContext {
+            directory,
+            lacks: directory_problem,
+            environments: in_order(virtual_envs, &search_path),
+            variables,
+        }
     }
 
     #[cfg(test)]
@@ -49,13 +54,14 @@ impl SubmitContext {
         SubmitContext { directory: directory.into(), ..SubmitContext::default() }
     }
 
-    /// The directory, for a job that starts there.
+    /// The directory of submission. Fails if it is unreadable, was removed, or has a name that is
+    /// not UTF-8.
     pub(crate) fn directory(&self) -> Result<&str, Error> {
         match (self.lacks, self.directory.to_str()) {
             (None, Some(directory)) => Ok(directory),
-            (lacks, _) => {
-                let lacks = lacks.unwrap_or("has a name that is not UTF-8");
-                let message = format!("cannot start a job in the current directory: it {lacks}");
+            (problem, _) => {
+                let problem = problem.unwrap_or("has a name that is not UTF-8");
+                let message = format!("cannot start a job in the current directory: it {problem}");
                 let fix = "change to another directory, or set the working directory: --workdir \
                      /path";
                 Err(Error::invalid(message, fix))
@@ -63,45 +69,49 @@ impl SubmitContext {
         }
     }
 
-    /// A path as it counts from here.
+    /// Resolves a path against the directory of submission.
     pub(crate) fn absolute(&self, path: &str) -> Result<String, Error> {
         let joined = Path::new(self.directory()?).join(path);
-        let up = joined.components().any(|part| part == Component::ParentDir);
-        // Behind a link, `..` is not what stands before it.
-        let real = if up { joined.canonicalize().ok() } else { None };
-        let whole = real.unwrap_or_else(|| plain(&joined));
-        Ok(whole.to_string_lossy().into_owned())
+        let has_parent_component = joined.components().any(|part| part == Component::ParentDir);
+        // After a symlink, `..` does not cancel the previous component, so ask the file system.
+        let canonical = if has_parent_component { joined.canonicalize().ok() } else { None };
+        let resolved = canonical.unwrap_or_else(|| plain(&joined));
+        Ok(resolved.to_string_lossy().into_owned())
     }
 }
 
-/// Without parts that say nothing, or take back the one before.
+/// Removes `.` and resolves `..` lexically, without access to the file system.
 fn plain(path: &Path) -> PathBuf {
-    let mut whole = PathBuf::new();
+    let mut normalized = PathBuf::new();
     for part in path.components() {
         match part {
-            Component::ParentDir => drop(whole.pop()),
+            Component::ParentDir => drop(normalized.pop()),
             Component::CurDir => {}
-            part => whole.push(part),
+            part => normalized.push(part),
         }
     }
-    whole
+    normalized
 }
 
-/// The environments that count: one whose programs come behind those of the first is left out,
-/// since it was there before that one was activated.
-fn in_order(mut found: Vec<(&'static str, String)>, path: &str) -> Vec<(&'static str, String)> {
-    found.retain(|(_, directory)| directory.starts_with('/'));
-    let place = |directory: &str| {
+/// The environments that are in effect. `VIRTUAL_ENV` normally takes precedence, so it is dropped
+/// if the Conda environment precedes it in `search_path`, and was thus activated later.
+fn in_order(
+    mut environments: Vec<(&'static str, String)>,
+    search_path: &str,
+) -> Vec<(&'static str, String)> {
+    environments.retain(|(_, directory)| directory.starts_with('/'));
+    let position_in_path = |directory: &str| {
         let bin = Path::new(directory).join("bin");
-        path.split(':').position(|part| Path::new(part) == bin)
+        search_path.split(':').position(|part| Path::new(part) == bin)
     };
-    if let [(_, first), (_, second)] = &found[..]
-        && let (Some(first), Some(second)) = (place(first), place(second))
-        && second < first
+    if let [(_, venv_directory), (_, conda_directory)] = &environments[..]
+        && let Some(venv_position) = position_in_path(venv_directory)
+        && let Some(conda_position) = position_in_path(conda_directory)
+        && conda_position < venv_position
     {
-        found.remove(0);
+        environments.remove(0);
     }
-    found
+    environments
 }
 
 #[cfg(test)]
@@ -110,15 +120,15 @@ mod tests {
 
     #[test]
     fn paths_count_from_the_directory_of_submission() {
-        let here = SubmitContext::at("/nowhere/ann/exp");
-        for (path, whole) in [
+        let context = SubmitContext::at("/nowhere/ann/exp");
+        for (path, expected) in [
             ("data", "/nowhere/ann/exp/data"),
             (".", "/nowhere/ann/exp"),
             ("./a/./b/", "/nowhere/ann/exp/a/b"),
             ("../x", "/nowhere/ann/x"),
             ("/srv", "/srv"),
         ] {
-            assert_eq!(here.absolute(path).unwrap(), whole, "{path}");
+            assert_eq!(context.absolute(path).unwrap(), expected, "{path}");
         }
     }
 
@@ -127,6 +137,7 @@ mod tests {
         let both = || vec![("VIRTUAL_ENV", "/v".to_string()), ("CONDA_PREFIX", "/c".to_string())];
         assert_eq!(in_order(both(), "/v/bin:/c/bin:/bin"), both());
         assert_eq!(in_order(both(), "/bin"), both());
-        assert_eq!(in_order(both(), "/c/bin:/v/bin:/bin"), both()[1..]);
+        let only_conda = [("CONDA_PREFIX", "/c".to_string())];
+        assert_eq!(in_order(both(), "/c/bin:/v/bin:/bin"), only_conda);
     }
 }

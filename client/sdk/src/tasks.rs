@@ -10,11 +10,11 @@ use yard_proto::v1;
 /// A task and its last attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct Task {
-    /// Its index in the array.
+    /// The task's index in its array.
     pub index: u32,
-    /// 0: it has not run.
+    /// The number of the task's last attempt, or 0 if it has not run.
     pub attempt: u32,
-    /// Its state.
+    /// The task's state.
     pub state: v1::TaskState,
 }
 
@@ -22,71 +22,90 @@ pub struct Task {
 ///
 /// # Errors
 /// If no such task exists, or a call fails.
-pub async fn selected(cluster: &Cluster, chosen: &SelectedJob) -> Result<Vec<Task>, Error> {
-    let request =
-        v1::ListTasksRequest { job_id: chosen.job, tasks: span(chosen), ..Default::default() };
-    let Rows { rows: runs, .. } = all_pages(
+pub async fn selected(cluster: &Cluster, selected_job: &SelectedJob) -> Result<Vec<Task>, Error> {
+    let request = v1::ListTasksRequest {
+        job_id: selected_job.job,
+        tasks: span(selected_job),
+        ..Default::default()
+    };
+    let Rows { rows: task_runs, .. } = all_pages(
         |notice| cluster.notify(notice),
         |page| {
             let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
-            async move { cluster.client.tasks(request).await.map(|all| (all.runs, all.page)) }
+            async move {
+                cluster.client.tasks(request).await.map(|response| (response.runs, response.page))
+            }
         },
     )
     .await?;
-    let tasks = runs.iter().flat_map(|run| {
+    let tasks = task_runs.iter().flat_map(|run| {
         indices(run.tasks).map(|index| Task { index, attempt: run.attempt, state: run.state() })
     });
-    let is_named = |task: &Task| {
-        chosen.tasks.is_empty() || chosen.tasks.iter().any(|range| range.contains(task.index))
+    let is_selected = |task: &Task| {
+        selected_job.tasks.is_empty()
+            || selected_job.tasks.iter().any(|range| range.contains(task.index))
     };
-    let mut tasks: Vec<Task> = tasks.filter(is_named).collect();
+    let mut tasks: Vec<Task> = tasks.filter(is_selected).collect();
     tasks.sort_by_key(|task| task.index);
     if tasks.is_empty() {
-        return Err(Error::new(ErrorKind::NotFound, format!("there is no task {chosen}"), ""));
+        return Err(Error::new(
+            ErrorKind::NotFound,
+            format!("there is no task {selected_job}"),
+            "",
+        ));
     }
-    let mut named = chosen.tasks.iter().flat_map(|range| range.indices());
-    let missing = named.find(|index| tasks.binary_search_by_key(index, |task| task.index).is_err());
-    // A truncated list has its own note.
-    if let Some(index) = missing.filter(|_| runs.len() < ROWS_MAX) {
+    let mut selected_indices = selected_job.tasks.iter().flat_map(|range| range.indices());
+    let missing_index = selected_indices
+        .find(|index| tasks.binary_search_by_key(index, |task| task.index).is_err());
+    // If the list was truncated, the index may exist, and `all_pages` has sent a note already.
+    if let Some(index) = missing_index.filter(|_| task_runs.len() < ROWS_MAX) {
         let count = tasks.len();
         cluster.note(format!(
-            "{chosen} includes indices that the job does not have, such as {index}; it selects \
-             {count} of its tasks"
+            "{selected_job} includes indices that the job does not have, such as {index}; it \
+             selects {count} of its tasks"
         ));
     }
     Ok(tasks)
 }
 
-/// The nodes of the attempts of these tasks, by task and attempt: in rank order, each once.
+/// The nodes of each attempt of `tasks`, keyed by task index and attempt number. The nodes are in
+/// rank order, without duplicates. `tasks` must be sorted by index.
 pub(crate) async fn nodes(
     cluster: &Cluster,
     job_id: u64,
     tasks: &[Task],
 ) -> Result<BTreeMap<(u32, u32), Vec<String>>, Error> {
     let range = tasks.first().zip(tasks.last());
-    let range = range.map(|(a, b)| v1::TaskRange { first: a.index, len: b.index - a.index + 1 });
+    let range = range.map(|(first_task, last_task)| v1::TaskRange {
+        first: first_task.index,
+        len: last_task.index - first_task.index + 1,
+    });
     let Rows { rows: attempts, .. } = all_pages(
         |notice| cluster.notify(notice),
         |page| async move {
             let request = v1::AttemptsRequest { job_id, tasks: range, page: Some(page) };
-            cluster.client.attempts(request).await.map(|all| (all.attempts, all.page))
+            cluster
+                .client
+                .attempts(request)
+                .await
+                .map(|response| (response.attempts, response.page))
         },
     )
     .await?;
-    let mut found = BTreeMap::new();
+    let mut nodes_by_attempt = BTreeMap::new();
     for attempt in attempts {
         let mut nodes: Vec<String> = Vec::new();
-        for share in attempt.shares {
-            if !nodes.contains(&share.node) {
-                nodes.push(share.node);
+        for assignment in attempt.shares {
+            if !nodes.contains(&assignment.node) {
+                nodes.push(assignment.node);
             }
         }
-        // The newest come first, and count.
+        // Attempts are listed newest first. If two have the same key, keep the newest.
         for index in indices(attempt.tasks) {
-            found.entry((index, attempt.attempt)).or_insert_with(|| nodes.clone());
+            nodes_by_attempt.entry((index, attempt.attempt)).or_insert_with(|| nodes.clone());
         }
     }
-    Ok(found)
+    Ok(nodes_by_attempt)
 }
 
 fn indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
@@ -95,8 +114,8 @@ fn indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
 }
 
 /// The smallest range that holds all selected tasks.
-fn span(chosen: &SelectedJob) -> Option<v1::TaskRange> {
-    let first = chosen.tasks.iter().map(|range| range.first).min()?;
-    let end = chosen.tasks.iter().map(|range| range.end()).max()?;
+fn span(selected_job: &SelectedJob) -> Option<v1::TaskRange> {
+    let first = selected_job.tasks.iter().map(|range| range.first).min()?;
+    let end = selected_job.tasks.iter().map(|range| range.end()).max()?;
     Some(v1::TaskRange { first, len: end - first })
 }

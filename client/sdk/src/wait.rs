@@ -1,4 +1,4 @@
-//! Waiting until jobs have ended.
+//! Waits until jobs have finished.
 
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -8,27 +8,31 @@ use yard_present::view::state::has_ended;
 use yard_proto::v1;
 use yard_proto::v1::event::What;
 
-/// Waits until all jobs have ended, or with `any` at least one. Returns those that have, in the
-/// order of `jobs`.
+/// Waits until all jobs have finished or, with `return_on_any`, at least one. Returns the finished
+/// jobs, in the order of `job_ids`.
 ///
 /// # Errors
 /// If the call fails.
 pub async fn until_ended(
     cluster: &Cluster,
-    jobs: &[u64],
-    any: bool,
+    job_ids: &[u64],
+    return_on_any: bool,
 ) -> Result<Vec<v1::Job>, Error> {
-    let mut ended: BTreeMap<u64, v1::Job> = BTreeMap::new();
+    let mut finished: BTreeMap<u64, v1::Job> = BTreeMap::new();
     loop {
-        let from_index = refresh(cluster, jobs, &mut ended).await?;
-        if is_done(jobs, &ended, any) {
-            return Ok(jobs.iter().filter_map(|job| ended.get(job).cloned()).collect());
+        let from_index = refresh(cluster, job_ids, &mut finished).await?;
+        if is_done(job_ids, &finished, return_on_any) {
+            return Ok(job_ids.iter().filter_map(|job_id| finished.get(job_id).cloned()).collect());
         }
-        let open: Vec<u64> = jobs.iter().filter(|job| !ended.contains_key(job)).copied().collect();
-        let request =
-            v1::WatchJobsRequest { from_index, job_ids: open, ..v1::WatchJobsRequest::default() };
+        let unfinished_ids: Vec<u64> =
+            job_ids.iter().filter(|job_id| !finished.contains_key(job_id)).copied().collect();
+        let request = v1::WatchJobsRequest {
+            from_index,
+            job_ids: unfinished_ids,
+            ..v1::WatchJobsRequest::default()
+        };
         let mut watch = cluster.client.watch_jobs(request);
-        // Until one of them moves into its last state; then all are looked at again.
+        // Wait until one of the jobs finishes, and then read all unfinished jobs again.
         while let Some(item) = watch.next().await? {
             if is_end(&item) {
                 break;
@@ -37,12 +41,12 @@ pub async fn until_ended(
     }
 }
 
-/// Whether an item says that a job has ended, or that events were lost.
+/// Whether a job may have finished: the item reports a final state, a removed job, or lost events.
 fn is_end(item: &WatchItem) -> bool {
     match item {
         WatchItem::Event(event) => match &event.what {
-            Some(What::Job(moved)) => {
-                has_ended(&v1::Job { state: moved.state, ..v1::Job::default() })
+            Some(What::Job(transition)) => {
+                has_ended(&v1::Job { state: transition.state, ..v1::Job::default() })
             }
             Some(What::Forgotten(_)) => true,
             _ => false,
@@ -52,31 +56,32 @@ fn is_end(item: &WatchItem) -> bool {
     }
 }
 
-/// Reads the jobs that had not ended; returns the index to watch from.
+/// Reads the jobs that are not in `finished` yet, and adds those that have finished. Returns the
+/// Raft log index to watch from.
 async fn refresh(
     cluster: &Cluster,
-    jobs: &[u64],
-    ended: &mut BTreeMap<u64, v1::Job>,
+    job_ids: &[u64],
+    finished: &mut BTreeMap<u64, v1::Job>,
 ) -> Result<u64, Error> {
     let mut from_index = u64::MAX;
-    for job in jobs {
-        if ended.contains_key(job) {
+    for job_id in job_ids {
+        if finished.contains_key(job_id) {
             continue;
         }
-        let answer = cluster.client.job(v1::GetJobRequest { job_id: *job }).await?;
-        // The earliest read counts: what came between two reads comes again with the watch.
-        from_index = from_index.min(answer.applied_index + 1);
-        let job_now = answer.job.unwrap_or_default();
-        if has_ended(&job_now) {
-            ended.insert(*job, job_now);
+        let response = cluster.client.job(v1::GetJobRequest { job_id: *job_id }).await?;
+        // Watch from the earliest read, so that no event between two reads is missed.
+        from_index = from_index.min(response.applied_index + 1);
+        let job = response.job.unwrap_or_default();
+        if has_ended(&job) {
+            finished.insert(*job_id, job);
         }
     }
     Ok(from_index)
 }
 
-fn is_done(jobs: &[u64], ended: &BTreeMap<u64, v1::Job>, any: bool) -> bool {
-    let mut states = jobs.iter().map(|job| ended.contains_key(job));
-    if any { states.any(|has_ended| has_ended) } else { states.all(|has_ended| has_ended) }
+fn is_done(job_ids: &[u64], finished: &BTreeMap<u64, v1::Job>, return_on_any: bool) -> bool {
+    let is_finished = |job_id: &u64| finished.contains_key(job_id);
+    if return_on_any { job_ids.iter().any(is_finished) } else { job_ids.iter().all(is_finished) }
 }
 
 #[cfg(test)]
@@ -85,21 +90,23 @@ mod tests {
 
     #[test]
     fn waiting_ends_with_all_jobs_or_with_any() {
-        let ended = BTreeMap::from([1, 3].map(|id| (id, v1::Job::default())));
-        assert!(is_done(&[3, 1], &ended, false));
-        assert!(!is_done(&[3, 4], &ended, false));
-        assert!(is_done(&[4, 1], &ended, true));
-        assert!(!is_done(&[4], &ended, true));
+        let finished = BTreeMap::from([1, 3].map(|id| (id, v1::Job::default())));
+        let are_all_finished = |job_ids: &[u64]| is_done(job_ids, &finished, false);
+        let is_any_finished = |job_ids: &[u64]| is_done(job_ids, &finished, true);
+        assert!(are_all_finished(&[3, 1]));
+        assert!(!are_all_finished(&[3, 4]));
+        assert!(is_any_finished(&[4, 1]));
+        assert!(!is_any_finished(&[4]));
     }
 
     #[test]
     fn only_ends_wake_up() {
-        let moved = |state: v1::JobState| {
-            let what = What::Job(v1::JobMoved { job_id: 1, state: state.into() });
-            WatchItem::Event(v1::Event { what: Some(what), ..v1::Event::default() })
+        let state_event = |state: v1::JobState| {
+            let payload = What::Job(v1::JobMoved { job_id: 1, state: state.into() });
+            WatchItem::Event(v1::Event { what: Some(payload), ..v1::Event::default() })
         };
-        assert!(is_end(&moved(v1::JobState::Failed)));
-        assert!(!is_end(&moved(v1::JobState::Running)));
+        assert!(is_end(&state_event(v1::JobState::Failed)));
+        assert!(!is_end(&state_event(v1::JobState::Running)));
         assert!(is_end(&WatchItem::Compacted { first_index: 3 }));
         assert!(!is_end(&WatchItem::Progress(3)));
     }

@@ -5,12 +5,13 @@ use crate::error::Error;
 use crate::input;
 use std::path::{Path, PathBuf};
 
-/// Their directory within the upload.
+/// The directory of the attached files within the upload.
 const DIRECTORY: &str = ".yard-attached";
-/// The size of one file. It is held in memory.
+/// The size limit of one attached file, which is held in memory.
 const BYTES_MAX: usize = 512 << 20;
 
 impl UncheckedJob {
+    /// Reads the files and adds them to the job's upload.
     pub(super) fn attach(mut self, files: &[PathBuf]) -> Result<UncheckedJob, Error> {
         for file in files {
             let path = Path::new(DIRECTORY).join(file.file_name().unwrap_or_default());
@@ -19,7 +20,8 @@ impl UncheckedJob {
                 return Err(Error::invalid(message, "rename one"));
             }
             if !self.draft.has("code") {
-                // This name stands for an upload without a local directory.
+                // As the value of `code`, `ROWS_DIRECTORY` means that only in-memory files are
+                // uploaded, and no local directory.
                 self.draft.set_text("code", ROWS_DIRECTORY, "--attach");
             }
         }

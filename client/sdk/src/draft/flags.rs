@@ -24,9 +24,9 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
         ("python", "--python", &flags.python),
         ("image.ref", "--image", &flags.image),
     ];
-    for (path, flag, value) in fields {
+    for (field_path, flag, value) in fields {
         if let Some(value) = value {
-            draft.set(path, value, flag);
+            draft.set(field_path, value, flag);
         }
     }
     if flags.hold {
@@ -41,8 +41,10 @@ pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Er
     Ok(())
 }
 
+/// Splits the `NAME=VALUE` argument of `flag` into the name and the value.
 pub(super) fn split<'a>(assignment: &'a str, flag: &str) -> Result<(&'a str, &'a str), Error> {
     let fix = format!("write {flag} NAME=VALUE");
-    let bad = || Error::invalid(format!("invalid {flag} {assignment:?}: missing ="), fix);
-    assignment.split_once('=').ok_or_else(bad)
+    let missing_equals_sign =
+        || Error::invalid(format!("invalid {flag} {assignment:?}: missing ="), fix);
+    assignment.split_once('=').ok_or_else(missing_equals_sign)
 }

@@ -1,15 +1,15 @@
-//! `inherit_env`: variables of the submitter's shell, which become variables of the job.
+//! `inherit_env`: selects the variables of the submitter's shell that are passed on to the job.
 
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::text::{EnvName, EnvPattern, Text};
 
-/// What says where somebody works, or whose session it is: it means nothing on another machine.
+/// Variables that describe the submitter's login session, and are meaningless on a node.
 const OF_SESSION: [&str; 14] = [
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "SHLVL", "_", "TERM", "TMPDIR",
     "HOSTNAME", "DISPLAY", "MAIL",
 ];
-/// What a launcher or a scheduler sets for one process: a job that submits another has them, and
-/// the other gets its own.
+/// Variables that a launcher or scheduler sets for each rank. If one job submits another, the new
+/// job must get its own values.
 const OF_RANK: [&str; 11] = [
     "RANK",
     "LOCAL_RANK",
@@ -23,7 +23,7 @@ const OF_RANK: [&str; 11] = [
     "TF_CONFIG",
     "TMP",
 ];
-/// How the names of further ones of both kinds begin.
+/// Prefixes of further session and rank variables.
 const BELOW: [&str; 10] = [
     "SSH_",
     "XDG_",
@@ -36,30 +36,35 @@ const BELOW: [&str; 10] = [
     "AZ_BATCH_",
     "AZ_BATCHAI_",
 ];
-/// GPUs that one process may use, by whichever maker.
+/// The suffix of the variables that select a process's GPUs, such as `CUDA_VISIBLE_DEVICES`.
 const VISIBLE_GPUS: &str = "_VISIBLE_DEVICES";
-/// What names of secrets have in them. A job is read by whoever may see it.
+/// Substrings that suggest that a variable holds a secret. Such variables are inherited only by
+/// their full names, because anyone who can see a job can read its variables.
 const SECRET: [&str; 9] =
     ["TOKEN", "SECRET", "PASS", "PWD", "CREDENTIAL", "KEY", "AUTH", "_PAT", "COOKIE"];
-/// Names that a warning has room for.
+/// The maximum number of names that the warning lists.
 const NAMED: usize = 5;
 
-/// What a job gets of a shell, and what to tell of the rest.
+/// The variables that a job inherits, and a warning about those omitted as possible secrets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Inherited {
     pub(super) variables: Vec<(String, String)>,
     pub(super) warning: Option<String>,
 }
 
-/// What a job asks for, of the variables of a shell.
-pub(super) fn inherited(asked: &InheritEnv, shell: &[(String, String)]) -> Inherited {
-    let patterns: Vec<&str> = match asked {
+/// Selects the shell variables that `inherit_env` requests. A variable that is listed by its full
+/// name is always selected.
+pub(super) fn inherited(
+    inherit_env: &InheritEnv,
+    shell_variables: &[(String, String)],
+) -> Inherited {
+    let patterns: Vec<&str> = match inherit_env {
         InheritEnv::Names(names) => names.iter().map(EnvPattern::as_str).collect(),
         InheritEnv::All => vec!["*"],
     };
     let mut variables = Vec::new();
     let mut secrets = Vec::new();
-    for variable @ (name, value) in shell {
+    for variable @ (name, value) in shell_variables {
         let is_matched = patterns.iter().any(|pattern| matches(pattern, name));
         if patterns.contains(&name.as_str()) {
             variables.push(variable.clone());
@@ -73,50 +78,52 @@ pub(super) fn inherited(asked: &InheritEnv, shell: &[(String, String)]) -> Inher
 
 /// Whether a name matches a pattern, in which `*` stands for any characters.
 fn matches(pattern: &str, name: &str) -> bool {
-    let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
-    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let inner = name.strip_prefix(first).and_then(|name| name.strip_suffix(last));
-    let found = inner.and_then(|inner| {
-        middle.split('*').try_fold(inner, |inner, part| Some(inner.split_once(part)?.1))
+    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == name };
+    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let inner = name.strip_prefix(prefix).and_then(|name| name.strip_suffix(suffix));
+    let Some(inner) = inner else { return false };
+    let unmatched_tail = middle.split('*').try_fold(inner, |remaining, part| {
+        remaining.split_once(part).map(|(_, after_part)| after_part)
     });
-    found.is_some()
+    unmatched_tail.is_some()
 }
 
-/// Whether `all` and patterns may select a variable. Shell functions and our own names are not.
+/// Whether `all` and patterns may select a variable. They never select session and rank variables,
+/// nor invalid names, such as those of shell functions and those that begin with `YARD_`.
 fn is_of_job(name: &str, value: &str) -> bool {
-    let of_session = OF_SESSION.contains(&name)
+    let is_excluded = OF_SESSION.contains(&name)
         || OF_RANK.contains(&name)
         || BELOW.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with(VISIBLE_GPUS)
-        // They are sent in any case, the one that counts first.
+        // Active virtual environments are sent separately, even without `inherit_env`.
         || crate::submit_context::ENVIRONMENTS.contains(&name);
-    !of_session && name.parse::<EnvName>().is_ok() && value.parse::<Text>().is_ok()
+    !is_excluded && name.parse::<EnvName>().is_ok() && value.parse::<Text>().is_ok()
 }
 
-/// By its name, or since it is an address with a login in it.
+/// Whether the name suggests a secret, or the value is a URL with credentials.
 fn may_be_secret(name: &str, value: &str) -> bool {
     let name = name.to_ascii_uppercase();
-    let has_login = value.split_once("://").is_some_and(|(_, rest)| {
-        let host = rest.split('/').next().unwrap_or_default();
-        host.contains('@')
+    let has_url_credentials = value.split_once("://").is_some_and(|(_, rest)| {
+        let authority = rest.split('/').next().unwrap_or_default();
+        authority.contains('@')
     });
-    // PATH, PATTERN and the like are no personal access tokens.
-    let is_named = SECRET.iter().any(|part| match *part {
+    // `_PAT` (personal access token) counts only as a suffix, to exclude `_PATH` and `_PATTERN`.
+    let has_secret_name = SECRET.iter().any(|part| match *part {
         "_PAT" => name.ends_with(part),
         part => name.contains(part),
     });
-    is_named || has_login
+    has_secret_name || has_url_credentials
 }
 
 fn warning(secrets: &[(String, String)]) -> Option<String> {
     let names: Vec<&str> = secrets.iter().take(NAMED).map(|(name, _)| name.as_str()).collect();
-    let more = match secrets.len().saturating_sub(NAMED) {
+    let suffix = match secrets.len().saturating_sub(NAMED) {
         0 => String::new(),
-        more => format!(" and {more} more"),
+        unlisted_count => format!(" and {unlisted_count} more"),
     };
     (!names.is_empty()).then(|| {
         format!(
-            "inherit_env: left out {}{more}, which may be secret: anyone who can see a job can \
+            "inherit_env: left out {}{suffix}, which may be secret: anyone who can see a job can \
              read its variables\n  fix: pass them with --secret, or list their full names",
             names.join(", ")
         )
@@ -128,7 +135,7 @@ mod tests {
     use super::*;
 
     fn shell() -> Vec<(String, String)> {
-        let all = [
+        let variables = [
             ("LANG", "de_DE.UTF-8"),
             ("LD_LIBRARY_PATH", "/opt/lib"),
             ("PATH", "/home/ann/bin:/bin"),
@@ -145,35 +152,36 @@ mod tests {
             ("CUDA_VISIBLE_DEVICES", "0"),
             ("SLURM_JOB_ID", "7"),
         ];
-        all.map(|(name, value)| (name.to_string(), value.to_string())).to_vec()
+        variables.map(|(name, value)| (name.to_string(), value.to_string())).to_vec()
     }
 
-    fn names(found: &Inherited) -> String {
-        let names: Vec<&str> = found.variables.iter().map(|(name, _)| name.as_str()).collect();
+    fn names(selection: &Inherited) -> String {
+        let names: Vec<&str> = selection.variables.iter().map(|(name, _)| name.as_str()).collect();
         names.join(" ")
     }
 
     #[test]
     fn all_is_what_means_something_elsewhere_and_is_no_secret() {
-        let found = inherited(&InheritEnv::All, &shell());
-        assert_eq!(names(&found), "LANG LD_LIBRARY_PATH HF_ENDPOINT");
-        let warning = found.warning.unwrap();
+        let selection = inherited(&InheritEnv::All, &shell());
+        assert_eq!(names(&selection), "LANG LD_LIBRARY_PATH HF_ENDPOINT");
+        let warning = selection.warning.unwrap();
         let secrets = "HF_TOKEN, aws_secret_access_key, DB_PASS, DATABASE_URL, which";
         assert!(warning.contains(secrets), "{warning}");
     }
 
     #[test]
     fn what_is_named_is_taken_whatever_it_is() {
-        let asked = ["HF_TOKEN", "PATH", "MISSING"].map(|name| name.parse().unwrap());
-        let found = inherited(&InheritEnv::Names(asked.to_vec()), &shell());
-        assert_eq!((names(&found), found.warning), ("PATH HF_TOKEN".to_string(), None));
+        let full_names = ["HF_TOKEN", "PATH", "MISSING"].map(|name| name.parse().unwrap());
+        let selection = inherited(&InheritEnv::Names(full_names.to_vec()), &shell());
+        assert_eq!((names(&selection), selection.warning), ("PATH HF_TOKEN".to_string(), None));
     }
 
     #[test]
     fn patterns_select_variables_but_no_secrets() {
-        let asked = ["HF_*", "*_LIB*_PATH", "CUDA_*", "LAN*ANG"].map(|name| name.parse().unwrap());
-        let found = inherited(&InheritEnv::Names(asked.to_vec()), &shell());
-        assert_eq!(names(&found), "LD_LIBRARY_PATH HF_ENDPOINT");
-        assert!(found.warning.unwrap().contains("left out HF_TOKEN, which"));
+        let patterns =
+            ["HF_*", "*_LIB*_PATH", "CUDA_*", "LAN*ANG"].map(|name| name.parse().unwrap());
+        let selection = inherited(&InheritEnv::Names(patterns.to_vec()), &shell());
+        assert_eq!(names(&selection), "LD_LIBRARY_PATH HF_ENDPOINT");
+        assert!(selection.warning.unwrap().contains("left out HF_TOKEN, which"));
     }
 }

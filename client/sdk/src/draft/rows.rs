@@ -13,53 +13,65 @@ use yard_common::image::HOST;
 use yard_common::spec::each::Row;
 use yard_common::spec::{Draft, JobSpec};
 
-/// The directory of the files, below the root of the code.
+/// The directory of the row files, relative to the root of the code. As the value of a job's
+/// `code`, it means that only in-memory files are uploaded, and no local directory.
 pub const ROWS_DIRECTORY: &str = ".yard-rows";
 pub(super) const FLAG: &str = "--rows-per-task";
 
-/// The files of all tasks.
+/// In-memory files that are added to a job's upload: one row file per task, and any attachments.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Grouped {
     pub(super) files: GeneratedFiles,
+    /// The number of row files, one per task; 0 if the rows are not grouped.
     pub(super) tasks: usize,
+    /// A note for the user on where a task finds its rows.
     pub(super) note: Option<String>,
 }
 
-/// Replaces the rows of a draft by an array with one task for each `per_task` rows.
-pub(super) fn group(draft: &mut Draft, per_task: NonZeroUsize) -> Grouped {
+/// Replaces the rows of a draft with an array that has one task for every `rows_per_task` rows.
+/// Returns the row files.
+pub(super) fn group(draft: &mut Draft, rows_per_task: NonZeroUsize) -> Grouped {
     let rows = draft.take_rows();
-    let tasks = rows.len().div_ceil(per_task.get());
-    if tasks == 0 {
+    let task_count = rows.len().div_ceil(rows_per_task.get());
+    if task_count == 0 {
         return Grouped::default();
     }
     if !draft.has_path("array.indices") {
-        draft.set("array.indices", &format!("0-{}", tasks - 1), FLAG);
+        draft.set("array.indices", &format!("0-{}", task_count - 1), FLAG);
     }
     draft.set_text("inputs.rows", ROWS_DIRECTORY, FLAG);
-    let is_line =
+    let is_single_line_value =
         |row: &Row| matches!(row.params(), [(_, value)] if !value.as_str().contains('\n'));
-    let are_lines = rows.iter().all(is_line);
-    let (extension, format) =
-        if are_lines { ("txt", "one value") } else { ("jsonl", "one JSON object") };
-    let line = |row: &Row| if are_lines { row.params()[0].1.to_string() } else { object(row) };
-    let file = |(task, rows): (usize, &[Row])| {
-        let text: String = rows.iter().map(|row| line(row) + "\n").collect();
-        (Path::new(ROWS_DIRECTORY).join(format!("{task}.{extension}")), text.into_bytes())
+    let is_plain_text = rows.iter().all(is_single_line_value);
+    let (extension, line_format) =
+        if is_plain_text { ("txt", "one value") } else { ("jsonl", "one JSON object") };
+    let format_row = |row: &Row| {
+        if is_plain_text {
+            let (_, value) = &row.params()[0];
+            value.to_string()
+        } else {
+            object(row)
+        }
+    };
+    let row_file = |(task_index, task_rows): (usize, &[Row])| {
+        let text: String = task_rows.iter().map(|row| format_row(row) + "\n").collect();
+        (Path::new(ROWS_DIRECTORY).join(format!("{task_index}.{extension}")), text.into_bytes())
     };
     let note = format!(
-        "{} rows in {tasks} tasks; each task finds its rows in \
-         $YARD_INPUT_ROWS/$YARD_TASK_INDEX.{extension}, {format} per line",
+        "{} rows in {task_count} tasks; each task finds its rows in \
+         $YARD_INPUT_ROWS/$YARD_TASK_INDEX.{extension}, {line_format} per line",
         rows.len()
     );
     Grouped {
-        files: rows.chunks(per_task.get()).enumerate().map(file).collect(),
-        tasks,
+        files: rows.chunks(rows_per_task.get()).enumerate().map(row_file).collect(),
+        tasks: task_count,
         note: Some(note),
     }
 }
 
 impl UncheckedJob {
-    /// Makes the rows the only code of the job, which still starts where it would without them.
+    /// Makes the row files the only code of a job that had no `code`. The job keeps the working
+    /// directory that it would have without an upload.
     pub(super) fn upload_rows_alone(&mut self) {
         self.draft.set_text("code", ROWS_DIRECTORY, FLAG);
         if self.submit_dir.is_empty() {
@@ -72,15 +84,16 @@ impl UncheckedJob {
         }
     }
 
-    /// Refuses indices of `--array` that `--rows-per-task` has no rows for.
+    /// Fails if `--array` has an index for which `--rows-per-task` created no row file.
     pub(super) fn check_groups(&self, spec: &JobSpec) -> Result<(), Error> {
-        let last = spec.array.as_ref().and_then(|array| array.indices.as_ref()?.ranges().last());
-        let tasks = self.grouped.tasks;
-        if tasks > 0 && last.is_some_and(|range| range.end() as usize > tasks) {
+        let last_range =
+            spec.array.as_ref().and_then(|array| array.indices.as_ref()?.ranges().last());
+        let task_count = self.grouped.tasks;
+        if task_count > 0 && last_range.is_some_and(|range| range.end() as usize > task_count) {
             let message = format!(
                 "{} creates tasks 0 to {}, but the array has other indices",
                 FLAG,
-                tasks - 1
+                task_count - 1
             );
             return Err(Error::invalid(message, "the indices count tasks, not rows"));
         }

@@ -1,10 +1,10 @@
-//! Scripts as jobs: which files are scripts, and what runs them.
+//! Scripts as jobs: detects script files, and selects their interpreters.
 
 use crate::error::Error;
 use yard_common::spec::Draft;
 use yard_common::spec::interpreter::plain_text;
 
-/// What interprets scripts, and how it is handed a whole script as one word.
+/// The supported interpreters, each with the option that takes a whole script as one argument.
 const INTERPRETERS: [(&str, &str); 12] = [
     ("bash", "-c"),
     ("sh", "-c"),
@@ -20,7 +20,8 @@ const INTERPRETERS: [(&str, &str); 12] = [
     ("Rscript", "-e"),
 ];
 
-/// What runs scripts with such names. None of them begins as bash would have it.
+/// File extensions, each with the interpreter for a script that has no shebang line. Scripts with
+/// other extensions run under bash.
 const EXTENSIONS: [(&str, &str); 10] = [
     ("py", "python3"),
     ("pl", "perl"),
@@ -38,47 +39,53 @@ fn extension(name: Option<&str>) -> Option<&str> {
     name.and_then(|name| name.rsplit_once('.')).map(|(_, extension)| extension)
 }
 
-/// Whether a file is a script: it is named as one, says so in its first two bytes, or has lines of
-/// one.
+/// Whether a file is a script, judging by its extension, a shebang, or a `#YARD` or `#SBATCH`
+/// directive in its first 100 lines.
 pub(super) fn is_script(name: Option<&str>, bytes: &[u8]) -> bool {
-    let marked = |line: &[u8]| line.starts_with(b"#YARD") || line.starts_with(b"#SBATCH");
+    let is_directive = |line: &[u8]| line.starts_with(b"#YARD") || line.starts_with(b"#SBATCH");
     match extension(name) {
         Some("yaml" | "yml" | "json") => false,
         Some("sh" | "bash") => true,
-        Some(other) if EXTENSIONS.iter().any(|(known, _)| *known == other) => true,
-        _ => bytes.starts_with(b"#!") || bytes.split(|b| *b == b'\n').take(100).any(marked),
+        Some(other) if EXTENSIONS.iter().any(|(known_extension, _)| *known_extension == other) => {
+            true
+        }
+        _ => {
+            bytes.starts_with(b"#!")
+                || bytes.split(|byte| *byte == b'\n').take(100).any(is_directive)
+        }
     }
 }
 
-/// Makes the whole script the command, run by the interpreter that its first line names.
+/// Makes the whole script the job's command, and sets `shell` to the script's interpreter.
 pub(super) fn add_script(draft: &mut Draft, name: Option<&str>, bytes: &[u8]) -> Result<(), Error> {
     let text = String::from_utf8_lossy(bytes);
     let text = &*plain_text(&text);
-    let shebang = text.lines().next().and_then(|first| first.strip_prefix("#!"));
+    let shebang = text.lines().next().and_then(|first_line| first_line.strip_prefix("#!"));
     let shebang = shebang.map_or_else(|| without_shebang(name), str::to_string);
-    // What ends the options would end them before ours.
-    let ends = |word: &&str| !matches!(*word, "-" | "--");
-    let mut words: Vec<&str> = shebang.split_whitespace().filter(ends).collect();
+    // Drop `-` and `--`, which end the options: the `-c` or `-e` that is appended below would no
+    // longer be read as an option.
+    let is_not_end_of_options = |word: &&str| !matches!(*word, "-" | "--");
+    let mut words: Vec<&str> = shebang.split_whitespace().filter(is_not_end_of_options).collect();
     let program = words.iter().rev().find(|word| !word.starts_with('-')).copied();
     let program = program.unwrap_or_default().rsplit('/').next().unwrap_or_default();
-    let known = |(name, _): &&(&str, &str)| {
-        let rest = program.strip_prefix(name);
+    let matches_program = |(interpreter, _): &&(&str, &str)| {
+        let version = program.strip_prefix(interpreter);
         // python3 and python3.11 are python; pythonista is not.
-        rest.is_some_and(|rest| rest.chars().all(|c| c.is_ascii_digit() || c == '.'))
+        version.is_some_and(|version| version.chars().all(|c| c.is_ascii_digit() || c == '.'))
     };
-    let Some((_, flag)) = INTERPRETERS.iter().find(known) else {
+    let Some((_, inline_code_option)) = INTERPRETERS.iter().find(matches_program) else {
         let fix = format!("run it as a command: yard submit -- {program} SCRIPT");
         return Err(Error::invalid(format!("cannot pass a script to {program:?}"), fix));
     };
-    words.push(flag);
+    words.push(inline_code_option);
     draft.set_words("shell", &words, "script");
     draft.set_text("command", text, "script");
     Ok(())
 }
 
-/// What runs a script that does not say it, as `sh` itself does; what its name says goes before.
+/// The interpreter command for a script without a shebang line: by its extension, or else bash.
 fn without_shebang(name: Option<&str>) -> String {
     let extension = extension(name);
-    let known = EXTENSIONS.iter().find(|(known, _)| Some(*known) == extension);
-    known.map_or("/bin/bash".into(), |(_, program)| format!("/usr/bin/env {program}"))
+    let entry = EXTENSIONS.iter().find(|(known_extension, _)| Some(*known_extension) == extension);
+    entry.map_or("/bin/bash".into(), |(_, program)| format!("/usr/bin/env {program}"))
 }

@@ -1,4 +1,4 @@
-//! What a job is made from: a file or a command, and the fields that override it.
+//! The inputs from which a job is built: a file or a command, and field overrides.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -8,10 +8,10 @@ use std::path::PathBuf;
 pub struct JobSource {
     /// A job file (YAML or JSON), or a script with `#YARD key=value` lines.
     pub file: Option<PathBuf>,
-    /// The command, or arguments for the command of `file`. A single word that contains white space
-    /// is a shell line.
+    /// The command and its arguments or, with `file`, only the arguments for that file's command. A
+    /// command that is a single string with white space is run by the shell.
     pub words: Vec<String>,
-    /// `FIELD=VALUE` for any field of the job file. These are applied last.
+    /// Overrides of the form `FIELD=VALUE`, for any field of the job file. They are applied last.
     pub set: Vec<String>,
     /// The indices of an array, such as `0-199%16`.
     pub array: Option<String>,
@@ -23,13 +23,13 @@ pub struct JobSource {
     pub after: Vec<String>,
     /// Files that are uploaded with the code, into its directory `.yard-attached`.
     pub attach: Vec<PathBuf>,
-    /// The most common fields.
+    /// Overrides for the most common fields.
     pub fields: JobFields,
     /// Whether warnings are errors.
     pub strict: bool,
 }
 
-/// Values for common fields of the job file, in its syntax.
+/// Overrides for common fields of the job file. The values use the job file's syntax.
 #[derive(Clone, Debug, Default)]
 pub struct JobFields {
     /// Sets `name`.
@@ -70,17 +70,17 @@ pub struct JobFields {
     pub outputs: Vec<String>,
     /// Secrets, each as `VARIABLE=SECRET`.
     pub secret: Vec<String>,
-    /// Whether the job starts held.
+    /// Whether the job is submitted on hold, so that it does not start until it is released.
     pub hold: bool,
 }
 
 impl JobSource {
-    /// A job that runs a shell line.
+    /// A job that runs a shell command line.
     pub fn command(line: impl Into<String>) -> JobSource {
         JobSource { words: vec![line.into()], ..JobSource::default() }
     }
 
-    /// The job of a job file or script.
+    /// A job that is defined by a job file or script.
     pub fn file(path: impl Into<PathBuf>) -> JobSource {
         JobSource { file: Some(path.into()), ..JobSource::default() }
     }

@@ -1,4 +1,5 @@
-//! `run --pty FILE`: the command of a script or job file, as a program for an exec session.
+//! `yard run --pty FILE`: converts the command of a script or job file into a command for an exec
+//! session.
 
 use super::UncheckedJob;
 use crate::error::Error;
@@ -8,40 +9,46 @@ use yard_common::spec::run::{Command, Launch};
 use yard_common::spec::{Draft, JobSpec};
 use yard_present::text::quoted;
 
-/// Writes `$1` to the file named `$0` in the scratch directory, whose path it leaves in `$f`. A
-/// debugger needs the file to list the source.
+/// Shell code that writes `$1` to the file named `$0` in the job's scratch directory, and stores
+/// that file's path in `$f`. A debugger needs a file to list the source.
 const FROM_FILE: &str = "f=\"$YARD_JOB_TEMP/$0\"; printf %s \"$1\" > \"$f\" || exit 1; shift; ";
 
 impl UncheckedJob {
-    /// Makes the job run `holder`, and moves its own command to `PreparedJob::on_terminal`.
-    pub fn hold_terminal(&mut self, holder: &[&str]) {
-        self.holder = Some(holder.iter().map(|word| (*word).to_string()).collect());
+    /// Makes the job run `keepalive_command`, which only keeps it running. The job's original
+    /// command moves to [`super::PreparedJob::on_terminal`].
+    pub fn hold_terminal(&mut self, keepalive_command: &[&str]) {
+        self.holder = Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
     }
 
-    /// Applies [`UncheckedJob::hold_terminal`] to a draft, and returns the job's own command.
+    /// Applies [`UncheckedJob::hold_terminal`] to a draft, and returns the job's original command.
+    /// Without `--pty`, it changes nothing and returns an empty list.
     pub(super) fn swap_command(
         &self,
         draft: &mut Draft,
         spec: &JobSpec,
     ) -> Result<Vec<String>, Error> {
-        let Some(holder) = &self.holder else { return Ok(Vec::new()) };
-        let words = words(spec)?;
-        draft.set_words("command", &holder.iter().map(String::as_str).collect::<Vec<_>>(), "--pty");
+        let Some(keepalive_command) = &self.holder else { return Ok(Vec::new()) };
+        let original_command = words(spec)?;
+        draft.set_words(
+            "command",
+            &keepalive_command.iter().map(String::as_str).collect::<Vec<_>>(),
+            "--pty",
+        );
         draft.set_words("args", &[], "--pty");
         draft.set_text("name", spec.name(), "--pty");
         draft.set("launch", "custom", "--pty");
         if !matches!(spec.prepare, Some(Command::Shell(_))) {
             draft.set_words("shell", &["/bin/bash", "-c"], "--pty");
         }
-        Ok(words)
+        Ok(original_command)
     }
 }
 
 /// The program and arguments that run the job's command as its first rank would.
 fn words(spec: &JobSpec) -> Result<Vec<String>, Error> {
-    let is_single = !spec.is_array();
+    let is_single_task = !spec.is_array();
     let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom);
-    let Some(command) = spec.command.as_ref().filter(|_| is_single && !has_launcher) else {
+    let Some(command) = spec.command.as_ref().filter(|_| is_single_task && !has_launcher) else {
         let message = "--pty runs one process, and the job has a launcher, roles or several tasks";
         return Err(Error::invalid(message, "remove those fields, or submit it without --pty"));
     };
@@ -59,49 +66,58 @@ fn words(spec: &JobSpec) -> Result<Vec<String>, Error> {
     })
 }
 
-/// A shell line for these words, in which only placeholders are expanded.
+/// Quotes the words as a shell command line in which only placeholders are expanded. Inline code is
+/// quoted as a whole.
 fn with_variables(words: &[&str]) -> String {
-    let code = interpreter::code(words);
-    let piece = |piece: Piece<'_>| match piece {
+    let code_arguments = interpreter::code(words);
+    let quote_piece = |piece: Piece<'_>| match piece {
         Piece::Text(text) => quoted(text),
         Piece::Placeholder(name) => format!("\"${{{name}}}\""),
     };
-    let word = |(at, word): (usize, &&str)| match code.iter().any(|code| code.at == at) {
-        false if !word.is_empty() => pieces(word).map(piece).collect::<String>(),
-        _ => quoted(word),
+    let quote_word = |(index, word): (usize, &&str)| {
+        let is_code = code_arguments.iter().any(|code| code.at == index);
+        if is_code || word.is_empty() {
+            quoted(word)
+        } else {
+            pieces(word).map(quote_piece).collect::<String>()
+        }
     };
-    words.iter().enumerate().map(word).collect::<Vec<String>>().join(" ")
+    words.iter().enumerate().map(quote_word).collect::<Vec<String>>().join(" ")
 }
 
+/// The program and arguments that run the script `text`: from a file if its interpreter supports
+/// that, and otherwise inline.
 fn of_text(spec: &JobSpec, text: &str) -> Vec<String> {
     let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
     let is_shell = shell.iter().filter_map(|word| Interpreter::of(word)).any(Interpreter::is_shell);
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
-    let runner = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
+    let file_runner = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
         Some(line) => Some(("", line.split_whitespace().map(String::from).collect())),
-        None => interpreter::with_file(&shell).map(|(by, words)| (by.extension(), words)),
+        None => interpreter::with_file(&shell).map(|(program, words)| (program.extension(), words)),
     };
-    let Some((extension, runner)) = runner else {
+    let Some((extension, file_runner)) = file_runner else {
         return shell.into_iter().chain([text]).map(String::from).collect();
     };
-    let runner: Vec<String> = runner.iter().map(|word| quoted(word)).collect();
-    // A script in a file finds modules next to itself, but not in the working directory.
-    let modules =
+    let file_runner: Vec<String> = file_runner.iter().map(|word| quoted(word)).collect();
+    // Python finds modules next to a script file, but not in the working directory, so add that.
+    let python_path_prefix =
         if extension == "py" { "PYTHONPATH=\"${PYTHONPATH:+$PYTHONPATH:}$PWD\" " } else { "" };
-    let line = format!("{FROM_FILE}{modules}exec {} \"$f\" \"$@\"", runner.join(" "));
-    let name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
+    let line =
+        format!("{FROM_FILE}{python_path_prefix}exec {} \"$f\" \"$@\"", file_runner.join(" "));
+    let file_name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
     let text = if is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {
         format!("{} \"$@\"", text.trim())
     } else {
         text.to_string()
     };
-    vec!["/bin/sh".into(), "-c".into(), line, name, text]
+    vec!["/bin/sh".into(), "-c".into(), line, file_name, text]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Runs the job's exec command locally, and returns its standard output.
     fn output(yaml: &str) -> String {
         let words = words(&JobSpec::from_yaml(yaml).unwrap()).unwrap();
         let scratch = tempfile::tempdir().unwrap();
@@ -112,8 +128,9 @@ mod tests {
 
     #[test]
     fn every_kind_of_command_runs_with_its_arguments() {
-        let list = "command: [printf, '%s|', 'r${YARD_RANK}', $HOME]\nargs: ['', \"it's\"]";
-        assert_eq!(output(list), "ra  b|$HOME||it's|");
+        let argument_list =
+            "command: [printf, '%s|', 'r${YARD_RANK}', $HOME]\nargs: ['', \"it's\"]";
+        assert_eq!(output(argument_list), "ra  b|$HOME||it's|");
         assert_eq!(output("command: echo one\nargs: [two]"), "one two\n");
         assert_eq!(output("command: |\n  #!/bin/sh\n  echo \"$1\"\nargs: [x]"), "x\n");
         let python = "shell: [/usr/bin/env, python3, -c]\nargs: [x]\n\

@@ -1,4 +1,5 @@
-//! Jobs from files, scripts, commands and flags, without any file.
+//! Tests of building jobs from job files, scripts, commands and flags. File contents are passed in
+//! memory.
 
 use super::*;
 use crate::error::ErrorKind;
@@ -11,6 +12,7 @@ fn source(file: Option<&str>, words: &[&str]) -> JobSource {
     }
 }
 
+/// The loader of the parameter file, for jobs that must not have one.
 fn no_rows(path: &Path) -> Result<Vec<u8>, Error> {
     panic!("{} is asked for", path.display())
 }
@@ -22,9 +24,9 @@ fn checked(source: &JobSource, content: Option<&[u8]>) -> Result<PreparedJob, Er
 fn checked_with(
     source: &JobSource,
     content: Option<&[u8]>,
-    rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
+    load_rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
 ) -> Result<PreparedJob, Error> {
-    assemble(source, content, rows)?.check(&Features::all())
+    assemble(source, content, load_rows)?.check(&Features::all())
 }
 
 fn job(source: &JobSource, content: &str) -> PreparedJob {
@@ -86,12 +88,17 @@ fn every_problem_comes_with_its_line_and_nothing_is_sent() {
 #[test]
 fn what_a_cluster_cannot_do_stands_among_the_other_problems() {
     let text = "ndoes: 4\nimage: debian:13\ncommand: x\n";
-    let read = assemble(&source(Some("job.yaml"), &[]), Some(text.as_bytes()), no_rows).unwrap();
-    let here = read.check(&Features::all()).unwrap_err();
-    assert!(here.message.starts_with("1 problem in the job\n"), "{}", here.message);
-    let there = read.check(&Features::NONE).unwrap_err();
+    let unchecked =
+        assemble(&source(Some("job.yaml"), &[]), Some(text.as_bytes()), no_rows).unwrap();
+    let with_all_features = unchecked.check(&Features::all()).unwrap_err();
+    assert!(
+        with_all_features.message.starts_with("1 problem in the job\n"),
+        "{}",
+        with_all_features.message
+    );
+    let with_no_features = unchecked.check(&Features::NONE).unwrap_err();
     for part in ["2 problems", "job.yaml:1:1  ndoes", "job.yaml:2:8  image", "[Y1014]"] {
-        assert!(there.message.contains(part), "{part}: {}", there.message);
+        assert!(with_no_features.message.contains(part), "{part}: {}", with_no_features.message);
     }
 }
 
@@ -103,34 +110,34 @@ fn a_script_is_stored_whole_and_run_by_its_first_line() {
     assert!(text.contains(r#""shell":["/usr/bin/env","python3","-c"]"#), "{text}");
     assert!(text.contains(r##""command":"#!/usr/bin/env python3\n#YARD"##), "{text}");
     assert!(text.contains(r#""time_limit":"2h""#) && text.contains(r#""name":"train""#), "{text}");
-    assert!(!text.contains("launch"), "one machine needs no launcher: {text}");
+    assert!(!text.contains("launch"), "a single node needs no launcher: {text}");
     assert_eq!(prepared.warnings.len(), 1);
     assert!(prepared.warnings[0].contains("1 #SBATCH line is ignored"));
     let gang = job(&source(Some("a.sh"), &[]), "#!/bin/bash\n#YARD nodes=4\nsrun x\n");
     assert!(json(&gang).contains(r#""launch":"custom""#));
     let mpi = job(&source(Some("a.sh"), &[]), "#!/bin/bash\n#YARD nodes=4\n#YARD launch=mpi\nx\n");
     assert!(json(&mpi).contains(r#""launch":"mpi""#));
-    // Whoever asks for the default gets it.
+    // An explicit `launch=plain` is respected. As the default, it is omitted from the JSON.
     let script = "#!/bin/bash\n#YARD nodes=4\n#YARD launch=plain\nx\n";
     let plain = job(&source(Some("a.sh"), &[]), script);
     assert!(!json(&plain).contains(r#""launch":"#), "{}", json(&plain));
-    let mut flagged = source(Some("a.sh"), &[]);
-    flagged.fields.launch = Some("plain".into());
-    let plain = job(&flagged, "#!/bin/bash\n#YARD nodes=4\nx\n");
+    let mut source_with_flag = source(Some("a.sh"), &[]);
+    source_with_flag.fields.launch = Some("plain".into());
+    let plain = job(&source_with_flag, "#!/bin/bash\n#YARD nodes=4\nx\n");
     assert!(!json(&plain).contains(r#""launch":"#), "{}", json(&plain));
 }
 
 #[test]
 fn a_script_is_read_as_editors_save_it() {
     let script = "#!/bin/bash\n#YARD nodes=2\necho größe\n";
-    let wanted = json(&job(&source(Some("a"), &[]), script));
-    let marked = format!("\u{feff}{}", script.replace('\n', "\r\n"));
-    let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for bytes in [marked.as_bytes(), &utf16] {
-        assert_eq!(json(&checked(&source(Some("a"), &[]), Some(bytes)).unwrap()), wanted);
+    let expected = json(&job(&source(Some("a"), &[]), script));
+    let with_bom_and_crlf = format!("\u{feff}{}", script.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = with_bom_and_crlf.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [with_bom_and_crlf.as_bytes(), &utf16] {
+        assert_eq!(json(&checked(&source(Some("a"), &[]), Some(bytes)).unwrap()), expected);
     }
-    let failure = checked(&source(Some("a.sh"), &[]), Some(b"echo gr\xf6\xdfe\n")).unwrap_err();
-    assert!(failure.message.contains("a.sh:1:8  [Y1001]"), "{}", failure.message);
+    let error = checked(&source(Some("a.sh"), &[]), Some(b"echo gr\xf6\xdfe\n")).unwrap_err();
+    assert!(error.message.contains("a.sh:1:8  [Y1001]"), "{}", error.message);
 }
 
 #[test]
@@ -152,8 +159,8 @@ fn a_script_without_a_first_line_runs_under_bash_unless_its_name_says_otherwise(
 #[test]
 fn a_script_for_an_unknown_program_is_refused() {
     let source = source(Some("a.awk"), &[]);
-    let failure = checked(&source, Some(b"#!/usr/bin/awk -f\n{}\n")).unwrap_err();
-    assert!(failure.message.contains("awk") && failure.fix.contains("yard submit -- awk"));
+    let error = checked(&source, Some(b"#!/usr/bin/awk -f\n{}\n")).unwrap_err();
+    assert!(error.message.contains("awk") && error.fix.contains("yard submit -- awk"));
 }
 
 #[test]
@@ -168,49 +175,46 @@ fn yaml_that_begins_with_a_comment_is_no_script() {
 fn an_assignment_needs_its_sign() {
     let mut source = source(None, &["x"]);
     source.set = vec!["nodes".into()];
-    let failure = checked(&source, None).unwrap_err();
-    assert_eq!(
-        (failure.kind, failure.fix.as_str()),
-        (ErrorKind::Invalid, "write --set NAME=VALUE")
-    );
+    let error = checked(&source, None).unwrap_err();
+    assert_eq!((error.kind, error.fix.as_str()), (ErrorKind::Invalid, "write --set NAME=VALUE"));
 }
 
 #[test]
 fn each_file_makes_a_task_for_each_row() {
-    let mut flagged = source(None, &["train", "--lr", "${YARD_PARAM_LR}"]);
-    flagged.each = Some("p.csv".into());
-    flagged.array = Some("%2".into());
-    let read = |path: &Path| {
+    let mut source_with_flags = source(None, &["train", "--lr", "${YARD_PARAM_LR}"]);
+    source_with_flags.each = Some("p.csv".into());
+    source_with_flags.array = Some("%2".into());
+    let load_rows = |path: &Path| {
         assert_eq!(path, Path::new("p.csv"));
         Ok(b"lr,name\n1e-4,\"a, b\"\n3e-4,\n".to_vec())
     };
-    let prepared = checked_with(&flagged, None, read).unwrap();
+    let prepared = checked_with(&source_with_flags, None, load_rows).unwrap();
     assert_eq!(prepared.spec.task_count(), Some(2));
     assert_eq!(prepared.spec.parameters(0), [("lr", "1e-4".into()), ("name", "a, b".into())]);
     let rows = r#""array":{"max_running":2,"each":[{"lr":"1e-4","name":"a, b"},{"lr":"3e-4""#;
     assert!(json(&prepared).contains(rows), "{}", json(&prepared));
-    // What the job names is relative to it.
-    let named = source(Some("dir/job.yaml"), &[]);
-    let read = |path: &Path| {
+    // A parameter file that the job file names is relative to the job file.
+    let job_file_source = source(Some("dir/job.yaml"), &[]);
+    let load_rows = |path: &Path| {
         assert_eq!(path, Path::new("dir/p.jsonl"));
         Ok(b"{\"lr\": 1}\n\n{\"lr\": 2}\n".to_vec())
     };
     let content = b"command: x\narray: { each: p.jsonl, indices: 1 }\n";
-    let prepared = checked_with(&named, Some(content), read).unwrap();
+    let prepared = checked_with(&job_file_source, Some(content), load_rows).unwrap();
     assert_eq!(prepared.spec.task_count(), Some(1));
     assert_eq!(prepared.spec.parameters(1), [("lr", "2".into())]);
 }
 
 #[test]
 fn the_flag_of_an_array_leaves_the_rest_of_the_array_and_set_goes_over_it() {
-    let mut flagged = source(Some("job.yaml"), &[]);
-    flagged.array = Some("0-11%1".into());
-    flagged.set = vec!["array.max_failures=2".into()];
-    let prepared = job(&flagged, "command: x\n");
+    let mut source_with_flags = source(Some("job.yaml"), &[]);
+    source_with_flags.array = Some("0-11%1".into());
+    source_with_flags.set = vec!["array.max_failures=2".into()];
+    let prepared = job(&source_with_flags, "command: x\n");
     let array = r#""array":{"indices":"0-11","max_running":1,"max_failures":2}"#;
     assert!(json(&prepared).contains(array), "{}", json(&prepared));
-    flagged.set.clear();
-    let prepared = job(&flagged, "command: x\narray: { indices: 5, max_failures: 2 }\n");
+    source_with_flags.set.clear();
+    let prepared = job(&source_with_flags, "command: x\narray: { indices: 5, max_failures: 2 }\n");
     assert!(json(&prepared).contains(array), "{}", json(&prepared));
 }
 
@@ -233,15 +237,17 @@ fn problems_of_rows_come_with_file_and_line_beside_those_of_the_job() {
 
 #[test]
 fn relative_paths_count_from_here_and_those_of_another_system_nowhere() {
-    let here = |workdir: &str| {
+    let prepare_with_workdir = |workdir: &str| {
         let mut source = source(None, &["a"]);
         source.fields.workdir = Some(workdir.into());
-        let read = assemble(&source, None, no_rows).unwrap();
-        read.within(SubmitContext::at("/nowhere/ann")).unwrap().check(&Features::all())
+        let unchecked = assemble(&source, None, no_rows).unwrap();
+        unchecked.within(SubmitContext::at("/nowhere/ann")).unwrap().check(&Features::all())
     };
-    assert!(json(&here("exp").unwrap()).contains(r#""workdir":"/nowhere/ann/exp""#));
-    for windows in [r"C:\Users\ann", "c:/Users/ann", r"\\nas\ann"] {
-        let error = here(windows).unwrap_err();
+    assert!(
+        json(&prepare_with_workdir("exp").unwrap()).contains(r#""workdir":"/nowhere/ann/exp""#)
+    );
+    for windows_path in [r"C:\Users\ann", "c:/Users/ann", r"\\nas\ann"] {
+        let error = prepare_with_workdir(windows_path).unwrap_err();
         assert!(error.message.contains("[Y1015]"), "{}", error.message);
     }
 }
@@ -250,41 +256,49 @@ fn relative_paths_count_from_here_and_those_of_another_system_nowhere() {
 fn inherited_variables_are_sent_as_those_of_the_job() {
     let shell = [("LANG", "C"), ("LR", "1"), ("PATH", "/own"), ("PYTHONPATH", "/lib")];
     let variables = shell.map(|(name, value)| (name.to_string(), value.to_string())).to_vec();
-    let mut here = SubmitContext::at("/nowhere/ann");
-    (here.variables, here.environments) = (variables, vec![("VIRTUAL_ENV", "/v".to_string())]);
-    let sent = |file: &str, text: &str| {
-        let read = assemble(&source(Some(file), &[]), Some(text.as_bytes()), no_rows).unwrap();
-        // Clusters that know nothing of it take it all the same.
-        let prepared = read.within(here.clone()).unwrap().check(&Features::NONE).unwrap();
+    let mut context = SubmitContext::at("/nowhere/ann");
+    context.variables = variables;
+    context.environments = vec![("VIRTUAL_ENV", "/v".to_string())];
+    let sent_env = |file: &str, text: &str| {
+        let unchecked = assemble(&source(Some(file), &[]), Some(text.as_bytes()), no_rows).unwrap();
+        // Even a cluster without the `inherit_env` feature accepts the job.
+        let prepared = unchecked.within(context.clone()).unwrap().check(&Features::NONE).unwrap();
         let env = prepared.spec.env.iter().map(|(name, value)| format!("{name}={value}"));
         assert!(!json(&prepared).contains(r#""inherit_env":"#), "{}", json(&prepared));
         env.collect::<Vec<_>>().join(" ")
     };
-    assert_eq!(sent("a.yaml", "command: x\ninherit_env: [LANG, NONE]"), "LANG=C VIRTUAL_ENV=/v");
     assert_eq!(
-        sent("a.yaml", "command: x\ninherit_env: [LR]\nenv: {LR: 2}"),
+        sent_env("a.yaml", "command: x\ninherit_env: [LANG, NONE]"),
+        "LANG=C VIRTUAL_ENV=/v"
+    );
+    assert_eq!(
+        sent_env("a.yaml", "command: x\ninherit_env: [LR]\nenv: {LR: 2}"),
         "LR=2 VIRTUAL_ENV=/v"
     );
-    // Whoever takes the shell's own PATH has the environment in it.
-    assert_eq!(sent("a.yaml", "command: x\ninherit_env: [PATH]"), "PATH=/own");
+    // An inherited `PATH` already includes the virtual environment, so `VIRTUAL_ENV` is omitted.
+    assert_eq!(sent_env("a.yaml", "command: x\ninherit_env: [PATH]"), "PATH=/own");
     let script = "#!/usr/bin/env python3\n#YARD inherit_env=[all]\n";
-    let all = "LANG=C LR=1 PYTHONPATH=/nowhere/ann/src:/lib VIRTUAL_ENV=/v";
-    assert_eq!(sent("src/a.py", script), all);
+    let expected_env = "LANG=C LR=1 PYTHONPATH=/nowhere/ann/src:/lib VIRTUAL_ENV=/v";
+    assert_eq!(sent_env("src/a.py", script), expected_env);
 }
 
 #[test]
 fn a_script_runs_among_the_files_that_travel_with_it() {
-    let command = |file: &str| {
+    let json_for_script = |file: &str| {
         let mut source = source(Some(file), &["--lr", "1"]);
         source.fields.code = Some(".".into());
-        let read = assemble(&source, Some(b"print(__file__)\n"), no_rows).unwrap();
-        let here = SubmitContext::at("/nowhere/ann");
-        json(&read.within(here).unwrap().check(&Features::all()).unwrap())
+        let unchecked = assemble(&source, Some(b"print(__file__)\n"), no_rows).unwrap();
+        let context = SubmitContext::at("/nowhere/ann");
+        json(&unchecked.within(context).unwrap().check(&Features::all()).unwrap())
     };
-    let words = r#""command":["/usr/bin/env","python3","${YARD_CODE_DIR}/src/a.py"]"#;
-    assert!(command("src/a.py").contains(words), "{}", command("src/a.py"));
-    // This one stays behind.
-    let text = command("/elsewhere/a.py");
+    let expected_command = r#""command":["/usr/bin/env","python3","${YARD_CODE_DIR}/src/a.py"]"#;
+    assert!(
+        json_for_script("src/a.py").contains(expected_command),
+        "{}",
+        json_for_script("src/a.py")
+    );
+    // A script outside the code is not uploaded, so its text becomes the command.
+    let text = json_for_script("/elsewhere/a.py");
     assert!(text.contains(r#""command":"print(__file__)"#), "{text}");
 }
 
@@ -300,7 +314,7 @@ fn one_word_with_spaces_is_a_line_for_the_shell() {
         let prepared = checked(&source(None, words), None).unwrap();
         assert!(json(&prepared).contains(command), "{command}: {}", json(&prepared));
     }
-    // Behind a file words are arguments of its command.
+    // With a job file, the same text is an argument of the file's command.
     let prepared = job(&source(Some("job.yaml"), &["a b"]), "command: x\n");
     assert!(json(&prepared).contains(r#""args":["a b"]"#), "{}", json(&prepared));
 }
@@ -348,29 +362,34 @@ fn dots_in_parameter_names_become_underscores() {
     let command = "command: [train, '${YARD_PARAM_MODEL_LR}']";
     let sweep = job(&source, &format!("{command}\nsweep: {{model.lr: [1, 2]}}"));
     assert_eq!(sweep.spec.parameters(1), [("model_lr", "2".into())]);
-    let clash = format!("{command}\nsweep: {{model.lr: [1], model_lr: [2]}}");
-    assert!(checked(&source, Some(clash.as_bytes())).is_err());
+    let clashing_names = format!("{command}\nsweep: {{model.lr: [1], model_lr: [2]}}");
+    assert!(checked(&source, Some(clashing_names.as_bytes())).is_err());
     source.each = Some("p.csv".into());
-    let table = |text: &str| checked_with(&source, Some(command.as_bytes()), |_| Ok(text.into()));
-    assert_eq!(table("model.lr\n0.1\n").unwrap().spec.parameters(0)[0].0, "model_lr");
-    let without_names = table("cat.jpg,cat\ndog.png,dog\n").unwrap_err();
-    assert!(without_names.message.contains("cat.jpg is not a valid parameter name"));
+    let prepare_with_csv =
+        |text: &str| checked_with(&source, Some(command.as_bytes()), |_| Ok(text.into()));
+    let prepared = prepare_with_csv("model.lr\n0.1\n").unwrap();
+    let parameters = prepared.spec.parameters(0);
+    let (first_name, _) = &parameters[0];
+    assert_eq!(*first_name, "model_lr");
+    let missing_header_error = prepare_with_csv("cat.jpg,cat\ndog.png,dog\n").unwrap_err();
+    assert!(missing_header_error.message.contains("cat.jpg is not a valid parameter name"));
 }
 
 #[test]
 fn grouped_rows_become_one_file_for_each_task() {
     let mut source = source(None, &["score", "${YARD_INPUT_ROWS}"]);
-    (source.each, source.rows_per_task) = (Some("p.csv".into()), 2.try_into().ok());
-    let grouped = |source: &JobSource| {
-        let read = assemble(source, None, |_| Ok(b"a,b\n1,x\n2,y\n3,z\n".to_vec()))?;
-        read.within(SubmitContext::at("/nowhere/ann"))?.check(&Features::all())
+    source.each = Some("p.csv".into());
+    source.rows_per_task = 2.try_into().ok();
+    let prepare_grouped = |source: &JobSource| {
+        let unchecked = assemble(source, None, |_| Ok(b"a,b\n1,x\n2,y\n3,z\n".to_vec()))?;
+        unchecked.within(SubmitContext::at("/nowhere/ann"))?.check(&Features::all())
     };
-    let prepared = grouped(&source).unwrap();
+    let prepared = prepare_grouped(&source).unwrap();
     assert_eq!((prepared.spec.task_count(), prepared.generated.len()), (Some(2), 2));
     assert_eq!(prepared.generated[Path::new(".yard-rows/1.jsonl")], b"{\"a\":\"3\",\"b\":\"z\"}\n");
     assert!(prepared.code.is_none() && json(&prepared).contains(r#""workdir":"/nowhere/ann""#));
     source.array = Some("2".into());
-    assert!(grouped(&source).unwrap_err().message.contains("creates tasks 0 to 1"));
+    assert!(prepare_grouped(&source).unwrap_err().message.contains("creates tasks 0 to 1"));
 }
 
 #[test]
@@ -381,8 +400,8 @@ fn a_script_that_hides_a_failure_gets_a_warning_however_it_is_run() {
     );
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("a.sh"), script).unwrap();
-    let read = assemble(&source(None, &["bash", "a.sh"]), None, no_rows).unwrap();
-    let here = SubmitContext::at(directory.path().to_str().unwrap());
-    let prepared = read.within(here).unwrap().check(&Features::all()).unwrap();
+    let unchecked = assemble(&source(None, &["bash", "a.sh"]), None, no_rows).unwrap();
+    let context = SubmitContext::at(directory.path().to_str().unwrap());
+    let prepared = unchecked.within(context).unwrap().check(&Features::all()).unwrap();
     assert!(prepared.warnings[0].contains("in a.sh fails"), "{:?}", prepared.warnings);
 }

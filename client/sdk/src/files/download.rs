@@ -1,5 +1,5 @@
-//! Downloads from all nodes and all selected tasks. A download is complete, or names what is
-//! missing.
+//! Downloads files from all nodes of all selected tasks. The result lists every file that could not
+//! be downloaded.
 
 use super::place::{FileScope, Place, stored_outputs};
 use super::remote::{RemoteFiles, TaskFiles};
@@ -11,14 +11,15 @@ use std::path::{Component, Path, PathBuf};
 use yard_present::text;
 use yard_runtime::download::{Kind, Located, Options, Remote, Report, download, download_file};
 
-/// What a download delivered. [`Notice`]s give the same for each directory.
+/// The totals of a download. [`Notice`]s report the same numbers for each directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Files and symlinks that were delivered.
+    /// The number of files and symlinks that were downloaded.
     pub files: u64,
     /// Their size in bytes.
     pub bytes: u64,
-    /// What was not delivered, each with the cause. Empty if the download is complete.
+    /// One line for each path that was not downloaded, with the cause. Empty if the download is
+    /// complete.
     pub missing: Vec<String>,
 }
 
@@ -30,12 +31,12 @@ impl Summary {
     }
 }
 
-/// How a download is laid out.
+/// How a download is laid out on the local disk.
 #[derive(Clone, Copy, Debug, Default)]
 struct Layout {
     /// One directory for each node that has files, instead of a merged tree.
     per_node: bool,
-    /// No directory is created for an empty output.
+    /// Whether to create no directory for an empty output.
     skips_empty: bool,
 }
 
@@ -57,15 +58,18 @@ pub async fn get(
         return outputs(cluster, job, scope, to.unwrap_or(Path::new(".")), per_node).await;
     }
     let layout = Layout { per_node, skips_empty: false };
-    let tasks = place.tasks(cluster, scope, true).await?;
+    let all_by_default = true;
+    let tasks = place.tasks(cluster, scope, all_by_default).await?;
     let name = place.name();
     let [TaskFiles { files, is_alone: true, .. }] = tasks.as_slice() else {
-        return each_task(cluster, &tasks, name, &destination(to, name, true), layout).await;
+        let is_directory = true;
+        let target = destination(to, name, is_directory);
+        return each_task(cluster, &tasks, name, &target, layout).await;
     };
     let files = files.as_ref().map_err(Clone::clone)?;
     let located = files.locate().await?;
-    copy(cluster, files, &located, &destination(to, name, located.kind == Kind::Directory), layout)
-        .await
+    let target = destination(to, name, located.kind == Kind::Directory);
+    copy(cluster, files, &located, &target, layout).await
 }
 
 /// Downloads every output that the cluster stores for a job into `to/NAME`.
@@ -79,22 +83,22 @@ pub async fn outputs(
     to: &Path,
     per_node: bool,
 ) -> Result<Summary, Error> {
-    let chosen = resolve_one(cluster, job).await?;
+    let selected_job = resolve_one(cluster, job).await?;
     let layout = Layout { per_node, skips_empty: true };
     let mut total = Summary::default();
-    for name in stored_outputs(cluster, chosen.job).await? {
-        let tasks = Place::Job { job: chosen.to_string(), path: name.clone() }
-            .tasks(cluster, scope, true)
-            .await?;
+    for name in stored_outputs(cluster, selected_job.job).await? {
+        let place = Place::Job { job: selected_job.to_string(), path: name.clone() };
+        let all_by_default = true;
+        let tasks = place.tasks(cluster, scope, all_by_default).await?;
         total.add(each_task(cluster, &tasks, &name, &to.join(&name), layout).await?);
     }
     Ok(total)
 }
 
-/// Where a download goes: `to` itself, or `name` within it.
+/// The local path of a download: either `to` itself, or `to/name`.
 fn destination(to: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
     match to {
-        // An existing directory may be an interrupted download.
+        // Use `to` itself even if it exists, since it may hold an interrupted download to resume.
         Some(to) if is_directory && !goes_into(to) => to.into(),
         Some(to) if to.is_dir() || is_directory => to.join(name),
         Some(to) => to.into(),
@@ -102,11 +106,11 @@ fn destination(to: Option<&Path>, name: &str, is_directory: bool) -> PathBuf {
     }
 }
 
-/// Whether a directory is downloaded into this one: `copies/`, `.`, `..`.
+/// Whether `to` names the parent of the downloaded directory, as `copies/`, `.` and `..` do.
 fn goes_into(to: &Path) -> bool {
-    let last = to.components().next_back();
+    let last_component = to.components().next_back();
     to.to_string_lossy().ends_with('/')
-        || matches!(last, Some(Component::CurDir | Component::ParentDir))
+        || matches!(last_component, Some(Component::CurDir | Component::ParentDir))
 }
 
 /// Downloads each of several tasks into `to/INDEX`, and a single one into `to`. A task that fails
@@ -119,10 +123,10 @@ async fn each_task(
     layout: Layout,
 ) -> Result<Summary, Error> {
     let mut total = Summary::default();
-    let mut incomplete = Vec::new();
+    let mut incomplete_tasks = Vec::new();
     for TaskFiles { index, is_alone, files } in tasks {
         let to = if *is_alone { to.into() } else { to.join(index.to_string()) };
-        let copied = async {
+        let task_download = async {
             let files = files.as_ref().map_err(Clone::clone)?;
             let located = files.locate().await?;
             if located.kind == Kind::Directory {
@@ -132,7 +136,7 @@ async fn each_task(
             std::fs::create_dir_all(&to).map_err(|error| Error::local(&error, fix))?;
             copy(cluster, files, &located, &to.join(name), layout).await
         };
-        let summary = match copied.await {
+        let summary = match task_download.await {
             Ok(summary) => summary,
             Err(error) if error.kind == ErrorKind::Unreachable && tasks.len() == 1 => {
                 return Err(error);
@@ -144,13 +148,17 @@ async fn each_task(
             }
         };
         if !summary.missing.is_empty() {
-            incomplete.push(*index);
+            incomplete_tasks.push(*index);
         }
         total.add(summary);
     }
-    if tasks.len() > 1 && !incomplete.is_empty() {
+    if tasks.len() > 1 && !incomplete_tasks.is_empty() {
         let path = to.into();
-        cluster.notify(Notice::TasksIncomplete { path, incomplete, tasks: tasks.len() });
+        cluster.notify(Notice::TasksIncomplete {
+            path,
+            incomplete: incomplete_tasks,
+            tasks: tasks.len(),
+        });
     }
     Ok(total)
 }
@@ -165,48 +173,53 @@ async fn copy(
 ) -> Result<Summary, Error> {
     if located.kind != Kind::Directory {
         files.note_other_versions(located);
-        let (bytes, resumed) = download_file(files, located, to, Options::default()).await?;
-        if resumed > 0 {
+        let (bytes, resumed_bytes) = download_file(files, located, to, Options::default()).await?;
+        if resumed_bytes > 0 {
             cluster.note(format!(
                 "resumed after {} that were already downloaded",
-                text::bytes(resumed)
+                text::bytes(resumed_bytes)
             ));
         }
         cluster.notify(Notice::FileDownloaded { path: to.into(), bytes });
         return Ok(Summary { files: 1, bytes, missing: Vec::new() });
     }
-    let mut filled = located.nodes.clone();
+    let mut nodes_with_files = located.nodes.clone();
     if layout.per_node || layout.skips_empty {
-        filled.clear();
+        nodes_with_files.clear();
         for node in &located.nodes {
-            let first = files.list(*node, &located.path, "", 1).await?;
-            if first.more || !first.entries.is_empty() {
-                filled.push(*node);
+            let first_page = files.list(*node, &located.path, "", 1).await?;
+            if first_page.more || !first_page.entries.is_empty() {
+                nodes_with_files.push(*node);
             }
         }
     }
-    if filled.is_empty() && layout.skips_empty {
+    if nodes_with_files.is_empty() && layout.skips_empty {
         return Ok(report(
             cluster,
             to,
             Report { missing: located.missing.clone(), ..Report::default() },
         ));
     }
-    if !layout.per_node || filled.len() < 2 {
+    if !layout.per_node || nodes_with_files.len() < 2 {
         return Ok(report(cluster, to, download(files, located, to, Options::default()).await?));
     }
     let mut total = Summary::default();
+    // Report the nodes that could not be read only once, with the first directory.
     let mut missing = located.missing.clone();
-    for node in filled {
+    for node in nodes_with_files {
         let missing = std::mem::take(&mut missing);
-        let one = Located { nodes: vec![node], missing, ..located.clone() };
+        let on_single_node = Located { nodes: vec![node], missing, ..located.clone() };
         let to = to.join(&files.nodes()[node]);
-        total.add(report(cluster, &to, download(files, &one, &to, Options::default()).await?));
+        total.add(report(
+            cluster,
+            &to,
+            download(files, &on_single_node, &to, Options::default()).await?,
+        ));
     }
     Ok(total)
 }
 
-/// Sends the notice for a downloaded directory.
+/// Sends the notice for a downloaded directory, and returns its summary.
 fn report(cluster: &Cluster, to: &Path, mut report: Report) -> Summary {
     if report.files == 0 && report.missing.is_empty() {
         report.notes.push("no files were downloaded: the directory is empty".into());

@@ -1,4 +1,4 @@
-//! Files of jobs and volumes: how they are named, found and downloaded.
+//! Names, finds and downloads the files of jobs and volumes.
 
 pub mod download;
 mod place;

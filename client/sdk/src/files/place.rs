@@ -1,7 +1,8 @@
-//! Names of remote files: `812:model/a`, `mount:sets/imagenet`.
+//! Paths of remote files, such as `812:model/a` and `mount:sets/imagenet`.
 //!
-//! A job that is called `mount` is named by its id here: so nobody takes a volume for what a job
-//! has left, or the other way round. Before a colon there is always a job or `mount`.
+//! The text before the colon is a job selector, or `mount` for a volume. In this form, a job that
+//! is named `mount` must be selected by its id, so that a volume is never confused with a job's
+//! files.
 
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
@@ -14,9 +15,10 @@ use yard_common::spec::producer::job_and_path;
 use yard_common::spec::text::Ident;
 use yard_proto::v1;
 
-/// What stands before the colon of a volume.
+/// The text before the colon in the path of a volume.
 const MOUNT: &str = "mount";
-/// The uploaded code of a job, unless the job has an output of this name.
+/// The directory name that refers to a job's uploaded code, unless the job has an output of this
+/// name.
 pub const CODE: &str = "code";
 
 /// Narrows a [`Place`] to an attempt, a node or a workspace.
@@ -35,7 +37,7 @@ pub struct FileScope {
 pub enum Place {
     /// Files of a job.
     Job {
-        /// A selector.
+        /// The job's selector, such as `812` or `last`.
         job: String,
         /// A path that begins with the name of an output, `code`, `logs` or `scratch`.
         path: String,
@@ -50,20 +52,22 @@ pub enum Place {
 }
 
 impl Place {
-    /// Reads the place at the beginning of some words. Returns the others.
+    /// Parses a place from the first command-line arguments: `JOB:PATH`, `JOB [PATH]` or
+    /// `mount:VOLUME/PATH`. Returns it with the remaining arguments.
     ///
     /// # Errors
-    /// If there is no word, or the name of a volume is invalid.
-    pub fn read(words: &[String]) -> Result<(Place, &[String]), Error> {
+    /// If there is no argument, or the name of a volume is invalid.
+    pub fn read(arguments: &[String]) -> Result<(Place, &[String]), Error> {
         let fix = "write JOB:PATH, such as last:model, or mount:VOLUME/PATH";
-        let (first, rest) =
-            words.split_first().ok_or_else(|| Error::invalid("missing job or volume path", fix))?;
-        let Some((whose, path)) = job_and_path(first) else {
+        let (first, rest) = arguments
+            .split_first()
+            .ok_or_else(|| Error::invalid("missing job or volume path", fix))?;
+        let Some((prefix, path)) = job_and_path(first) else {
             let (path, rest) = rest.split_first().map_or(("", rest), |(path, rest)| (path, rest));
             return Ok((Place::Job { job: first.clone(), path: path.into() }, rest));
         };
-        if whose != MOUNT {
-            return Ok((Place::Job { job: whose.into(), path: path.into() }, rest));
+        if prefix != MOUNT {
+            return Ok((Place::Job { job: prefix.into(), path: path.into() }, rest));
         }
         let (name, path) = path.split_once('/').unwrap_or((path, ""));
         if is_name(name) {
@@ -74,35 +78,38 @@ impl Place {
         }
     }
 
-    /// The same, where nothing else follows.
+    /// Like [`Place::read`], but the place must use all arguments.
     ///
     /// # Errors
-    /// If the place is invalid, or more words follow.
-    pub fn read_all(words: &[String]) -> Result<Place, Error> {
-        match Place::read(words)? {
+    /// If the place is invalid, or more arguments follow.
+    pub fn read_all(arguments: &[String]) -> Result<Place, Error> {
+        match Place::read(arguments)? {
             (place, []) => Ok(place),
-            (_, [more, ..]) => {
-                Err(Error::invalid(format!("unexpected argument {more:?}"), "write JOB:PATH"))
-            }
+            (_, [extra_argument, ..]) => Err(Error::invalid(
+                format!("unexpected argument {extra_argument:?}"),
+                "write JOB:PATH",
+            )),
         }
     }
 
-    /// Whether it names all directories of a job.
+    /// Whether this is the top level of a job's files, rather than one of its directories.
     pub fn is_whole_job(&self) -> bool {
         matches!(self, Place::Job { path, .. } if matches!(path.as_str(), "" | "." | "/"))
     }
 
-    /// The last part of its path, which a copy is called.
+    /// The default name of a local copy: the last component of the path or, if the path is empty,
+    /// the job's selector or the volume's name.
     pub fn name(&self) -> &str {
-        let (above, path) = match self {
+        let (job_or_volume, path) = match self {
             Place::Job { job, path } => (job, path),
             Place::Volume { name, path } => (name, path),
         };
         let path = path.trim_end_matches('/');
-        if path.is_empty() { above } else { path.rsplit('/').next().unwrap_or(path) }
+        if path.is_empty() { job_or_volume } else { path.rsplit('/').next().unwrap_or(path) }
     }
 
-    /// As the cluster is asked for it.
+    /// Resolves the job's selector or the volume's workspace, and returns the place in the API's
+    /// form.
     ///
     /// # Errors
     /// If the path is invalid, or the selector does not name one job or task.
@@ -110,22 +117,23 @@ impl Place {
         let node = scope.node.clone().unwrap_or_default();
         let (job, path) = match self {
             Place::Volume { name: volume, path } => {
-                let named = Some(scope.workspace.as_str()).filter(|name| !name.is_empty());
+                let named_workspace =
+                    Some(scope.workspace.as_str()).filter(|name| !name.is_empty());
                 return Ok(v1::FilePlace {
                     node,
                     path: path.trim_start_matches('/').into(),
                     volume: volume.clone(),
-                    workspace: cluster.workspace(named).await?,
+                    workspace: cluster.workspace(named_workspace).await?,
                     ..v1::FilePlace::default()
                 });
             }
             Place::Job { job, path } => (job, path),
         };
         let (root, path) = split(path)?;
-        let chosen = resolve_one(cluster, job).await?;
-        let task = chosen.only_task()?;
+        let selected_job = resolve_one(cluster, job).await?;
+        let task = selected_job.only_task()?;
         Ok(v1::FilePlace {
-            job_id: chosen.job,
+            job_id: selected_job.job,
             task_index: task.unwrap_or(0),
             task,
             attempt: scope.attempt.unwrap_or(0),
@@ -136,8 +144,8 @@ impl Place {
         })
     }
 
-    /// The files of each selected task, on all its nodes. For an array without indices that is
-    /// every task with `all_by_default`, else the first one.
+    /// The files of each selected task, on all of its nodes. If the selector names an array without
+    /// indices, `all_by_default` selects every task instead of only the first.
     ///
     /// # Errors
     /// If the path is invalid, the tasks do not exist, or a call fails.
@@ -147,105 +155,114 @@ impl Place {
         scope: &FileScope,
         all_by_default: bool,
     ) -> Result<Vec<TaskFiles<'a>>, Error> {
-        let single = |place| {
+        let single_source = |place| {
             let files = Ok(RemoteFiles::new(cluster, place, Vec::new()));
             Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
         };
         let Place::Job { job, path } = self else {
-            return single(self.find(cluster, scope).await?);
+            return single_source(self.find(cluster, scope).await?);
         };
         let (root, path) = split(path)?;
-        let chosen = resolve_one(cluster, job).await?;
-        let job_id = chosen.job;
+        let selected_job = resolve_one(cluster, job).await?;
+        let job_id = selected_job.job;
         let node = scope.node.clone().unwrap_or_default();
         let root = root.into();
         let path = path.into();
         let place = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
         let mut is_declared = true;
         if place.root() == v1::FileRoot::Output {
-            let (name, below) = place.path.split_once('/').unwrap_or((&place.path, ""));
+            let (name, relative_path) = place.path.split_once('/').unwrap_or((&place.path, ""));
             is_declared = declares(cluster, job_id, name).await?;
             if name == CODE && !is_declared {
                 let root = v1::FileRoot::Code.into();
-                let path = below.into();
-                return single(v1::FilePlace { root, path, ..place.clone() });
+                let path = relative_path.into();
+                return single_source(v1::FilePlace { root, path, ..place.clone() });
             }
         }
-        let all = files_of(cluster, &chosen, place, scope.attempt, all_by_default).await?;
-        Ok(if is_declared { all } else { with_undeclared_files(all).await })
+        let task_files =
+            files_of(cluster, &selected_job, place, scope.attempt, all_by_default).await?;
+        Ok(if is_declared { task_files } else { with_undeclared_files(task_files).await })
     }
 }
 
-/// The tasks that have undeclared files; if none has any, the first, which reports that.
-async fn with_undeclared_files(all: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
-    let mut kept = Vec::new();
-    let mut first = None;
-    for mut task in all {
+/// Keeps the tasks that have undeclared files: files that a job wrote outside its declared outputs.
+/// If no task has any, keeps the first one, whose read then reports the error.
+async fn with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
+    let mut tasks_with_files = Vec::new();
+    let mut first_task_without_files = None;
+    for mut task in tasks {
         let has_files = match &mut task.files {
             Ok(files) => files.keep_nodes_with_root().await,
             Err(_) => false,
         };
         if has_files {
-            kept.push(task);
+            tasks_with_files.push(task);
         } else {
-            first.get_or_insert(TaskFiles { is_alone: true, ..task });
+            first_task_without_files.get_or_insert(TaskFiles { is_alone: true, ..task });
         }
     }
-    if kept.is_empty() { Vec::from_iter(first) } else { kept }
+    if tasks_with_files.is_empty() {
+        Vec::from_iter(first_task_without_files)
+    } else {
+        tasks_with_files
+    }
 }
 
 async fn files_of<'a>(
     cluster: &'a Cluster,
-    chosen: &SelectedJob,
+    selected_job: &SelectedJob,
     place: v1::FilePlace,
     attempt: Option<u32>,
     all_by_default: bool,
 ) -> Result<Vec<TaskFiles<'a>>, Error> {
-    let job = chosen.job;
-    let mut tasks = tasks::selected(cluster, chosen).await?;
-    if chosen.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
-        let first = tasks[0].index;
-        let last = tasks[tasks.len() - 1].index;
+    let job_id = selected_job.job;
+    let mut tasks = tasks::selected(cluster, selected_job).await?;
+    if selected_job.tasks.is_empty() && !all_by_default && tasks.len() > 1 {
+        let first_index = tasks[0].index;
+        let last_index = tasks[tasks.len() - 1].index;
         let count = tasks.len();
         cluster.note(format!(
-            "this is the first of {count} tasks; '{job}[{first}-{last}]' selects all"
+            "this is the first of {count} tasks; '{job_id}[{first_index}-{last_index}]' selects all"
         ));
         tasks.truncate(1);
     }
     let is_writing =
         |task: &tasks::Task| matches!(task.state, v1::TaskState::Running | v1::TaskState::Stopping);
     if all_by_default && place.root() == v1::FileRoot::Output && tasks.iter().any(is_writing) {
-        cluster.note(format!("job {job} is still running, so its outputs may not be final"));
+        cluster.note(format!("job {job_id} is still running, so its outputs may not be final"));
     }
-    let mut nodes = tasks::nodes(cluster, job, &tasks).await?;
-    let files = |task: &tasks::Task| {
+    let mut nodes_by_attempt = tasks::nodes(cluster, job_id, &tasks).await?;
+    let files_of_task = |task: &tasks::Task| {
         let index = task.index;
-        let attempt = attempt.filter(|n| *n > 0).unwrap_or(task.attempt);
-        let nodes = nodes.remove(&(index, attempt)).filter(|_| place.node.is_empty());
+        let attempt = attempt.filter(|number| *number > 0).unwrap_or(task.attempt);
+        let nodes = nodes_by_attempt.remove(&(index, attempt)).filter(|_| place.node.is_empty());
         let place =
             v1::FilePlace { task_index: index, task: Some(index), attempt, ..place.clone() };
         let files = match attempt {
             0 => Err(Error::new(
                 ErrorKind::Refused,
-                format!("{job}[{index}] has had no attempt yet"),
+                format!("{job_id}[{index}] has had no attempt yet"),
                 "",
             )),
             _ => Ok(RemoteFiles::new(cluster, place, nodes.unwrap_or_default())),
         };
         TaskFiles { index, is_alone: tasks.len() == 1, files }
     };
-    Ok(tasks.iter().map(files).collect())
+    Ok(tasks.iter().map(files_of_task).collect())
 }
 
-/// The spec of a job; `None`: it has fields of a newer version.
+/// Fetches the spec of a job. Returns `None` if the spec has fields that this client version does
+/// not know.
 async fn spec_of(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, Error> {
-    Ok(JobSpec::from_json(&cluster.client.job(v1::GetJobRequest { job_id }).await?.spec).ok())
+    let response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
+    Ok(JobSpec::from_json(&response.spec).ok())
 }
 
-/// Whether a job declares an output. Fails for one that the cluster does not store.
+/// Whether a job declares the output `name`. Fails if the job writes that output to a path of its
+/// own, so that the cluster does not store it.
 async fn declares(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
     let Some(spec) = spec_of(cluster, job_id).await? else { return Ok(false) };
-    match spec.outputs.0.iter().find(|(other, _)| other.as_str() == name) {
+    match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
         Some((_, output)) if !output.is_stored() => {
             let message = format!("job {job_id} writes {name} to a path of its own");
             Err(Error::new(ErrorKind::NotFound, message, format!("yard show {job_id} prints it")))
@@ -254,33 +271,34 @@ async fn declares(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Er
             let fix = format!("write {job_id}:best:OUTPUT, or {job_id}:best: for all outputs");
             Err(Error::invalid(format!("job {job_id} has no output best"), fix))
         }
-        found => Ok(found.is_some()),
+        declared_output => Ok(declared_output.is_some()),
     }
 }
 
-/// The outputs of a job that the cluster stores. Sends a note for each of the others.
+/// The names of the job's outputs that the cluster stores. Sends a note for each other output.
 pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec<String>, Error> {
     let Some(spec) = spec_of(cluster, job_id).await?.filter(|spec| !spec.outputs.0.is_empty())
     else {
         let fix = format!("give one of the directories that yard files ls {job_id} lists");
         return Err(Error::invalid(format!("job {job_id} has no outputs"), fix));
     };
-    let (stored, others): (Vec<_>, Vec<_>) =
+    let (stored, not_stored): (Vec<_>, Vec<_>) =
         spec.outputs.0.iter().partition(|(_, output)| output.is_stored());
-    for (name, _) in others {
+    for (name, _) in not_stored {
         cluster.note(format!("{name} is not downloaded: yard show {job_id} prints its path"));
     }
     Ok(stored.into_iter().map(|(name, _)| name.to_string()).collect())
 }
 
-/// The directory that the first part of a path names, and the path below it.
+/// Splits a path into the job directory that it is in, and the path relative to that directory. The
+/// path of an output keeps the output's name.
 fn split(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     let path = path.trim_start_matches("./");
     let (root, rest) = path.split_once('/').unwrap_or((path, ""));
     match root {
         "logs" => Ok((v1::FileRoot::Logs, rest)),
         "scratch" => Ok((v1::FileRoot::Temp, rest)),
-        // Anything else is an output of the job, by its name.
+        // Any other valid name is the name of an output.
         name if name.parse::<Ident>().is_ok() => Ok((v1::FileRoot::Output, path)),
         _ => {
             let message = format!("{path:?} is not in one of the job's directories");
@@ -297,7 +315,7 @@ mod tests {
     #[test]
     fn a_place_is_of_a_job_or_of_a_volume() {
         let job = |job: &str, path: &str| Place::Job { job: job.into(), path: path.into() };
-        for (line, expected, rest) in [
+        for (line, expected, remaining_count) in [
             ("812:model/a home", job("812", "model/a"), 1),
             ("812 model/a home", job("812", "model/a"), 1),
             ("last", job("last", ""), 0),
@@ -306,12 +324,16 @@ mod tests {
             ("mount:sets/a/b", Place::Volume { name: "sets".into(), path: "a/b".into() }, 0),
             ("mount:sets", Place::Volume { name: "sets".into(), path: String::new() }, 0),
         ] {
-            let words: Vec<String> = line.split(' ').map(String::from).collect();
-            let (place, left) = Place::read(&words).unwrap();
-            assert_eq!((place, left.len()), (expected, rest), "{line}");
+            let arguments: Vec<String> = line.split(' ').map(String::from).collect();
+            let (place, remaining) = Place::read(&arguments).unwrap();
+            assert_eq!((place, remaining.len()), (expected, remaining_count), "{line}");
         }
-        for bad in ["mount:", "mount:/etc", "mount:../a"] {
-            assert_eq!(Place::read(&[bad.into()]).unwrap_err().kind, ErrorKind::Invalid, "{bad}");
+        for invalid_path in ["mount:", "mount:/etc", "mount:../a"] {
+            assert_eq!(
+                Place::read(&[invalid_path.into()]).unwrap_err().kind,
+                ErrorKind::Invalid,
+                "{invalid_path}"
+            );
         }
         assert_eq!(
             Place::read_all(&["8:a".into(), "b".into()]).unwrap_err().kind,
@@ -321,7 +343,10 @@ mod tests {
 
     #[test]
     fn a_copy_is_called_as_what_it_is_of() {
-        let name = |word: &str| Place::read(&[word.into()]).unwrap().0.name().to_string();
+        let name = |argument: &str| {
+            let (place, _) = Place::read(&[argument.into()]).unwrap();
+            place.name().to_string()
+        };
         assert_eq!(name("812:model/a/"), "a");
         assert_eq!(name("mount:sets/"), "sets");
         assert_eq!(name("mount:sets/imagenet"), "imagenet");
@@ -339,7 +364,7 @@ mod tests {
             ("scratch/", (scratch, "")),
             ("model", (output, "model")),
             ("model/a/b", (output, "model/a/b")),
-            // Whether that leads anywhere, the machine says.
+            // The node, not the client, checks whether a path leaves its root.
             ("scratch/../x", (scratch, "../x")),
         ] {
             assert_eq!(split(path).unwrap(), expected, "{path}");

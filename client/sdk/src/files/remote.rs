@@ -21,7 +21,7 @@ pub struct TaskFiles<'a> {
     pub index: u32,
     /// Whether it is the only selected task, so that its files need no directory of their own.
     pub is_alone: bool,
-    /// An error if the task has not run.
+    /// The task's files, or an error if the task has not run.
     pub files: Result<RemoteFiles<'a>, Error>,
 }
 
@@ -29,16 +29,16 @@ pub struct TaskFiles<'a> {
 #[derive(Debug)]
 pub struct RemoteFiles<'a> {
     cluster: &'a Cluster,
-    /// The root. Its path is the name of an output, or empty.
+    /// The root directory. Its `path` is the name of an output, or empty for any other root.
     root: v1::FilePlace,
-    /// In rank order. An empty name lets the coordinator choose.
+    /// The names of the nodes, in rank order. An empty name lets the coordinator choose the node.
     nodes: Vec<String>,
-    /// What the user named, relative to the root.
+    /// The path that the user requested, relative to the root.
     path: String,
 }
 
 impl<'a> RemoteFiles<'a> {
-    /// The files at a place on these nodes; without any, on the node that the place names.
+    /// The files at `place` on `nodes`. If `nodes` is empty, uses the node that `place` names.
     pub(crate) fn new(cluster: &'a Cluster, place: v1::FilePlace, nodes: Vec<String>) -> Self {
         let (root, path) = match place.root() {
             v1::FileRoot::Output => place.path.split_once('/').unwrap_or((&place.path, "")),
@@ -50,25 +50,29 @@ impl<'a> RemoteFiles<'a> {
         RemoteFiles { cluster, root: v1::FilePlace { path: root, ..place }, nodes, path }
     }
 
-    /// Forgets the nodes that answer that they lack the root, and returns whether any is left.
-    /// Undeclared files, unlike declared outputs, exist only on the nodes that had any.
+    /// Removes the nodes on which the root does not exist: unlike declared outputs, undeclared
+    /// files have a root only on the nodes that wrote some. If no node has the root, changes
+    /// nothing and returns false.
     pub(crate) async fn keep_nodes_with_root(&mut self) -> bool {
-        let mut kept = Vec::new();
-        for (node, name) in self.nodes.iter().enumerate() {
-            // The refusal for a lost node has an error code, and that of an agent has none.
-            let listed = self.list(node, "", "", 1).await;
-            if !listed.is_err_and(|error| error.is_not_found() && error.code.is_none()) {
-                kept.push(name.clone());
+        let mut nodes_with_root = Vec::new();
+        for (node_index, name) in self.nodes.iter().enumerate() {
+            // "Not found" with an error code means that the node is lost. Such a node is kept,
+            // so that the download reports it. The agent's own "not found" has no code.
+            let listing = self.list(node_index, "", "", 1).await;
+            let lacks_root =
+                listing.is_err_and(|error| error.is_not_found() && error.code.is_none());
+            if !lacks_root {
+                nodes_with_root.push(name.clone());
             }
         }
-        if kept.is_empty() {
+        if nodes_with_root.is_empty() {
             return false;
         }
-        self.nodes = kept;
+        self.nodes = nodes_with_root;
         true
     }
 
-    /// Finds what the user named.
+    /// Finds the type of the requested path, and the nodes that have it.
     ///
     /// # Errors
     /// If no node has the path, or none answers.
@@ -76,33 +80,36 @@ impl<'a> RemoteFiles<'a> {
         if self.root.volume.is_empty() {
             return Ok(locate(self, &self.path).await?);
         }
-        // The node follows the links of a volume, and its directories need not be readable.
+        // On a volume, the node follows symlinks itself, and the parent directory may not be
+        // readable. So a path that cannot be found in a listing is assumed to be a file.
         let kind = if is_directory(self.cluster, &self.place(0, &self.path)).await? {
             Kind::Directory
         } else {
-            let listed = locate(self, &self.path).await.map(|found| found.kind);
-            listed.unwrap_or(Kind::File { len: 0, executable: None })
+            let listed_kind = locate(self, &self.path).await.map(|located| located.kind);
+            listed_kind.unwrap_or(Kind::File { len: 0, executable: None })
         };
         Ok(Located { path: self.path.clone(), kind, nodes: vec![0], missing: Vec::new() })
     }
 
-    /// A path on a node, as the API names it.
-    pub fn place(&self, node: usize, path: &str) -> v1::FilePlace {
-        let node = self.nodes[node].clone();
+    /// The API's form of `path`, which is relative to the root, on the node with this index.
+    pub fn place(&self, node_index: usize, path: &str) -> v1::FilePlace {
+        let node = self.nodes[node_index].clone();
         let path = join(&self.root.path, path);
         v1::FilePlace { node, path, ..self.root.clone() }
     }
 
-    /// Says which node a file is read from, if other nodes have or may have one of that name.
+    /// Sends notes if other nodes have a file at the same path, or could not be searched for one.
     pub fn note_other_versions(&self, file: &Located) {
-        let names: Vec<&str> = file.nodes.iter().map(|node| self.nodes[*node].as_str()).collect();
-        if let [first, others @ ..] = names.as_slice()
-            && !others.is_empty()
+        let node_names: Vec<&str> =
+            file.nodes.iter().map(|node| self.nodes[*node].as_str()).collect();
+        if let [first_node, other_nodes @ ..] = node_names.as_slice()
+            && !other_nodes.is_empty()
         {
             let path = text::harmless(&file.path);
-            let others = others.join(", ");
-            self.cluster
-                .note(format!("this is {path} of {first}; also on {others}: choose with --node"));
+            let other_nodes = other_nodes.join(", ");
+            self.cluster.note(format!(
+                "this is {path} of {first_node}; also on {other_nodes}: choose with --node"
+            ));
         }
         for line in &file.missing {
             self.cluster.note(format!("not searched: {}", text::harmless(line)));
@@ -117,16 +124,26 @@ impl Remote for RemoteFiles<'_> {
         &self.nodes
     }
 
-    async fn list(&self, node: usize, path: &str, after: &str, size: u32) -> Result<Page, Error> {
-        let page = Some(v1::Page { size, after_key: after.into(), ..v1::Page::default() });
+    async fn list(
+        &self,
+        node: usize,
+        path: &str,
+        start_after: &str,
+        count_max: u32,
+    ) -> Result<Page, Error> {
+        let page = Some(v1::Page {
+            size: count_max,
+            after_key: start_after.into(),
+            ..v1::Page::default()
+        });
         let request = v1::ListFilesRequest { place: Some(self.place(node, path)), page };
-        let mut answer = self.cluster.client.list_files(request).await?;
+        let mut response = self.cluster.client.list_files(request).await?;
         if self.root.root() == v1::FileRoot::Logs && path.is_empty() {
             // Outputs are read by their own names.
-            answer.entries.retain(|entry| !OUTPUTS_IN_LOGS.contains(&entry.name.as_str()));
+            response.entries.retain(|entry| !OUTPUTS_IN_LOGS.contains(&entry.name.as_str()));
         }
-        let more = answer.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(Page { entries: answer.entries.into_iter().map(named_kind).collect(), more })
+        let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
+        Ok(Page { entries: response.entries.into_iter().map(named_kind).collect(), more: has_more })
     }
 
     fn read(
@@ -137,10 +154,10 @@ impl Remote for RemoteFiles<'_> {
     ) -> LocalBoxStream<'_, Result<Bytes, Error>> {
         let place = Some(self.place(node, path));
         let request = v1::ReadFileRequest { place, offset, ..v1::ReadFileRequest::default() };
-        let next = |mut file: yard_client::FileBytes| async move {
+        let next_chunk = |mut file: yard_client::FileBytes| async move {
             Ok::<_, Error>(file.next().await?.map(|piece| (piece.data, file)))
         };
-        stream::try_unfold(self.cluster.client.read_file(request), next).boxed_local()
+        stream::try_unfold(self.cluster.client.read_file(request), next_chunk).boxed_local()
     }
 }
 
@@ -155,7 +172,7 @@ fn named_kind(entry: v1::FileEntry) -> (String, Kind) {
     (entry.name, kind)
 }
 
-/// Whether a place is a directory. A file is none, and neither is a path that does not exist.
+/// Whether a place is a directory. Returns false for a file, and for a path that does not exist.
 ///
 /// # Errors
 /// If the call fails.
