@@ -1,4 +1,4 @@
-//! The certificate of a service: redeemed for a token, and renewed before it expires.
+//! Obtains the certificate of a service in exchange for a token, and renews it before it expires.
 
 use super::roster::Roster;
 use super::{Options, ServiceError, TOKEN_FILE, has_identity};
@@ -17,81 +17,88 @@ use zeroize::Zeroizing;
 /// The fix for a missing, expired or revoked certificate.
 pub(super) const NEW_TOKEN: &str = "create a token with `yard service token NAME --token-file \
     FILE`, and start the service with --token-file FILE";
-/// Holds the id of the last token that was redeemed.
+/// The name of the file that holds the id of the last redeemed token.
 const REDEEMED: &str = "token-id";
 const TOKEN_BYTES_MAX: usize = 1_024;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(35);
-/// The wall clock is checked this often, since it may be set while the task sleeps.
+/// How often the wall clock is checked while waiting for a renewal, since it may be changed during
+/// a sleep.
 const CLOCK_CHECK_MS: u64 = 600_000;
 
-/// The stored identity, or a new one if there is a token that has not been redeemed yet.
+/// Returns the stored identity, or redeems a token for a new one if the token is unused. The
+/// default token file takes precedence over `options.token_file`, and is deleted after use.
 pub(super) async fn obtain(
     options: &Options,
-    directory: &Path,
+    identity_directory: &Path,
     roster: &RefCell<Roster>,
 ) -> Result<Identity, ServiceError> {
     let refused = ServiceError::Refused;
-    let stored = has_identity(&options.directory).then(|| Identity::load(directory));
-    let stored = stored.transpose().map_err(|error| refused(chain(&error)))?;
-    let own_file = options.directory.join(TOKEN_FILE);
-    let named = options.token_file.as_ref().filter(|_| !own_file.exists());
-    let file = named.unwrap_or(&own_file);
-    if !file.exists() {
-        let missing = format!("the service has no certificate, and {} is missing", file.display());
-        return stored.ok_or_else(|| refused(format!("{missing}; {NEW_TOKEN}")));
+    let stored_identity =
+        has_identity(&options.directory).then(|| Identity::load(identity_directory));
+    let stored_identity = stored_identity.transpose().map_err(|error| refused(chain(&error)))?;
+    let default_token_file = options.directory.join(TOKEN_FILE);
+    let configured_token_file =
+        options.token_file.as_ref().filter(|_| !default_token_file.exists());
+    let token_file = configured_token_file.unwrap_or(&default_token_file);
+    if !token_file.exists() {
+        let message =
+            format!("the service has no certificate, and {} is missing", token_file.display());
+        return stored_identity.ok_or_else(|| refused(format!("{message}; {NEW_TOKEN}")));
     }
-    let unusable = |why| refused(format!("cannot use the token in {}: {why}", file.display()));
-    let text =
-        files::read_private(file, TOKEN_BYTES_MAX).map_err(|error| unusable(chain(&error)))?;
+    let unusable_token =
+        |reason| refused(format!("cannot use the token in {}: {reason}", token_file.display()));
+    let text = files::read_private(token_file, TOKEN_BYTES_MAX)
+        .map_err(|error| unusable_token(chain(&error)))?;
     let text = Zeroizing::new(text);
     let token = Token::parse_for(TokenKind::Login, text.trim());
-    let token = token.map_err(|error| unusable(chain(&error)))?;
-    let id = token.id.to_string();
-    let marker = directory.join(REDEEMED);
-    let is_redeemed = files::read_text(&marker, TOKEN_BYTES_MAX).is_ok_and(|last| last == id);
-    let identity = match stored {
-        Some(stored) if stored.trust().fingerprint() != token.fingerprint => {
+    let token = token.map_err(|error| unusable_token(chain(&error)))?;
+    let token_id = token.id.to_string();
+    let token_id_file = identity_directory.join(REDEEMED);
+    let is_redeemed =
+        files::read_text(&token_id_file, TOKEN_BYTES_MAX).is_ok_and(|last_id| last_id == token_id);
+    let identity = match stored_identity {
+        Some(stored_identity) if stored_identity.trust().fingerprint() != token.fingerprint => {
             let directory = options.directory.display();
-            let cluster = stored.trust().cluster();
-            return Err(unusable(format!(
+            let cluster = stored_identity.trust().cluster();
+            return Err(unusable_token(format!(
                 "it is for another cluster than {directory}, which belongs to cluster {cluster}; \
                  set another `directory`"
             )));
         }
-        Some(stored) if is_redeemed => stored,
-        stored => match (log_in(text.trim(), roster).await, stored) {
+        Some(stored_identity) if is_redeemed => stored_identity,
+        stored_identity => match (log_in(text.trim(), roster).await, stored_identity) {
             (Ok(identity), _) => {
-                save(&identity, directory)?;
+                save(&identity, identity_directory)?;
                 roster.borrow_mut().save()?;
-                files::write_durably(&marker, id.as_bytes(), files::PRIVATE)?;
+                files::write_durably(&token_id_file, token_id.as_bytes(), files::PRIVATE)?;
                 identity
             }
-            (Err(why), Some(stored)) => {
-                tracing::warn!(why, "token rejected; using the stored certificate");
-                stored
+            (Err(reason), Some(stored_identity)) => {
+                tracing::warn!(why = reason, "token rejected; using the stored certificate");
+                stored_identity
             }
-            (Err(why), None) => {
-                remove_spent(&own_file);
-                return Err(unusable(format!("{why}; {NEW_TOKEN}")));
+            (Err(reason), None) => {
+                remove_spent(&default_token_file);
+                return Err(unusable_token(format!("{reason}; {NEW_TOKEN}")));
             }
         },
     };
-    remove_spent(&own_file);
+    remove_spent(&default_token_file);
     Ok(identity)
 }
 
 fn remove_spent(token_file: &Path) {
-    // The file need not exist, and a spent token opens nothing.
+    // Ignore errors: the file may not exist, and a used token grants no access.
     let _ = std::fs::remove_file(token_file);
 }
 
-/// Redeems a token. It retries until a coordinator accepts or rejects the token.
+/// Redeems a token, retrying until a coordinator accepts or rejects it.
 async fn log_in(token: &str, roster: &RefCell<Roster>) -> Result<Identity, String> {
     let addresses = roster.borrow().addresses();
     let mut backoff = Backoff::new(100, 10_000);
     loop {
         for address in &addresses {
-            let why = match timeout(LOGIN_TIMEOUT, yard_client::login(address, token)).await {
+            let reason = match timeout(LOGIN_TIMEOUT, yard_client::login(address, token)).await {
                 Ok(Ok(login)) => {
                     tracing::info!(service = login.name, "token redeemed");
                     return Ok(login.identity);
@@ -100,7 +107,7 @@ async fn log_in(token: &str, roster: &RefCell<Roster>) -> Result<Identity, Strin
                 Ok(Err(error)) => return Err(chain(&error)),
                 Err(_) => "no response".into(),
             };
-            tracing::warn!(address, why, "cannot redeem the token; retrying");
+            tracing::warn!(address, why = reason, "cannot redeem the token; retrying");
         }
         sleep(backoff.next(rand::random())).await;
     }
@@ -117,20 +124,21 @@ fn is_temporary(error: &ClientError) -> bool {
     }
 }
 
-/// Waits until the certificate is due, and returns its stored successor.
+/// Waits until the certificate is due for renewal, renews it, and stores and returns the new one.
 pub(super) async fn renew_when_due(
     identity: &Identity,
     directory: &Path,
     roster: &RefCell<Roster>,
 ) -> Result<Identity, ServiceError> {
-    let due_ms = identity.peer().renew_at_wall_ms(rand::random());
-    while wall_ms() < due_ms {
-        sleep(Duration::from_millis(due_ms.saturating_sub(wall_ms()).min(CLOCK_CHECK_MS))).await;
+    let renew_at_wall_ms = identity.peer().renew_at_wall_ms(rand::random());
+    while wall_ms() < renew_at_wall_ms {
+        let remaining_ms = renew_at_wall_ms.saturating_sub(wall_ms());
+        sleep(Duration::from_millis(remaining_ms.min(CLOCK_CHECK_MS))).await;
     }
     let mut backoff = Backoff::new(1_000, 300_000);
     loop {
         let options = roster.borrow().client(identity.clone());
-        let why = match renew(&options).await {
+        let reason = match renew(&options).await {
             Ok(renewed) if is_successor(&renewed, identity) => {
                 save(&renewed, directory)?;
                 let until_wall_ms = renewed.peer().not_after_wall_ms;
@@ -141,10 +149,10 @@ pub(super) async fn renew_when_due(
             Err(error) => chain(&error),
         };
         if !identity.peer().is_current(wall_ms()) {
-            let message = format!("the certificate has expired: {why}; {NEW_TOKEN}");
+            let message = format!("the certificate has expired: {reason}; {NEW_TOKEN}");
             return Err(ServiceError::Refused(message));
         }
-        tracing::warn!(why, "cannot renew the certificate; retrying");
+        tracing::warn!(why = reason, "cannot renew the certificate; retrying");
         sleep(backoff.next(rand::random())).await;
     }
 }
@@ -157,10 +165,13 @@ async fn renew(options: &yard_client::Options) -> Result<Identity, ClientError> 
     Ok(key.complete(leaf, options.identity.trust().clone())?)
 }
 
-/// One that is due again would be renewed in a tight loop.
+/// Whether `new` may replace `old`. A certificate that is already due for renewal may not, since it
+/// would be renewed in a tight loop.
 fn is_successor(new: &Identity, old: &Identity) -> bool {
-    let now_ms = wall_ms();
-    new.peer().may_follow(old.peer(), now_ms) && !new.peer().asks(now_ms, 0)
+    let now_wall_ms = wall_ms();
+    // Without jitter, the renewal time is the earliest possible one.
+    let no_jitter = 0;
+    new.peer().may_follow(old.peer(), now_wall_ms) && !new.peer().asks(now_wall_ms, no_jitter)
 }
 
 fn save(identity: &Identity, directory: &Path) -> Result<(), ServiceError> {
@@ -168,6 +179,6 @@ fn save(identity: &Identity, directory: &Path) -> Result<(), ServiceError> {
 }
 
 fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

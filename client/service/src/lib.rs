@@ -1,11 +1,14 @@
-//! What every service does, whatever its kind: it gets and renews its certificate, follows the
-//! leader, stands by or becomes active, and reports to systemd (docs/adr/0062).
+//! The common part of all services, such as the provider and the portal. A service obtains and
+//! renews its certificate, stays connected to the leader, is either active or on standby, and
+//! reports its status to systemd (docs/adr/0062).
 //!
-//! - `identity`: the token of the first start, and renewal
+//! - `identity`: redeems the token at the first start, and renews the certificate
 //! - `roster`: the known coordinators
 //! - `session`: one stream to a coordinator
 //!
-//! Work and reports are opaque bytes here. A service watches [`Active`], and does the rest.
+//! The leader sends *work*, such as a provider's intents, to the active instance, which sends
+//! *reports* back. This crate treats both as opaque bytes: each service watches [`Active`], and
+//! interprets them.
 
 #![forbid(unsafe_code)]
 #![cfg(target_os = "linux")]
@@ -32,16 +35,16 @@ use yard_runtime::sd_notify::Manager;
 use yard_runtime::shutdown::{Signal, Signals};
 use yard_runtime::tls::ClientTls;
 
-/// The exit code of a service that a restart cannot help.
+/// The exit code for errors that a restart cannot fix (`EX_CONFIG`).
 pub const EXIT_REFUSED: u8 = 78;
-/// The file of the data directory with a token to redeem, unless another file is named.
+/// The name of the default token file in the data directory.
 pub const TOKEN_FILE: &str = "token";
-/// The directory with the certificate and the known coordinators.
+/// The subdirectory of the data directory that holds the certificate and the known coordinators.
 const IDENTITY: &str = "identity";
 /// Delays between rounds over all coordinators.
 const RECONNECT: Backoff = Backoff::new(50, 2_000);
-/// How long a certificate must be rejected before the service exits. One rejection may come from a
-/// coordinator that lags behind, or that is left over from before a restore.
+/// How long the certificate must be rejected before the service exits. A single rejection may come
+/// from a coordinator that lags behind, or that is left over from before a restore.
 const DENIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a lasting connection problem is logged.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -49,11 +52,11 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// Where a service keeps its identity, and how it finds its cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its data directory.
+    /// The service's data directory.
     pub directory: PathBuf,
-    /// Coordinators to try in addition to those that it has learned.
+    /// Coordinator addresses to try in addition to those that the service has learned.
     pub coordinators: Vec<String>,
-    /// The file with a token; none: [`TOKEN_FILE`] in the data directory, if it exists.
+    /// The file with a token to redeem. It is ignored if the data directory has a [`TOKEN_FILE`].
     pub token_file: Option<PathBuf>,
 }
 
@@ -98,16 +101,17 @@ impl From<FileError> for ServiceError {
     }
 }
 
-/// The work of the active instance. It is withdrawn when the stream to the leader closes.
+/// The current work of the active instance. It is withdrawn when the stream to the leader closes.
 #[derive(Clone, Debug)]
 pub struct Active {
-    /// The latest work.
+    /// The latest work that the leader has sent.
     pub work: Bytes,
     stream: mpsc::Sender<InstanceMessage>,
 }
 
 impl Active {
-    /// Whether both came from one stream. If not, the instance was disconnected in between.
+    /// Whether both values came from the same stream. If not, the instance was disconnected in
+    /// between.
     #[must_use]
     pub fn is_same_session(&self, other: &Active) -> bool {
         self.stream.same_channel(&other.stream)
@@ -122,10 +126,10 @@ impl Active {
     }
 }
 
-/// A question from the leader.
+/// A query from the leader.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// What it asks.
+    /// The content of the query, whose format depends on the service.
     pub payload: Bytes,
     id: u64,
     stream: mpsc::Sender<InstanceMessage>,
@@ -153,11 +157,11 @@ impl Service {
     /// Creates and locks the data directory.
     ///
     /// # Errors
-    /// If another process uses it, or other users can access it.
+    /// If another process uses the directory, or other users can access it.
     pub fn open(options: Options) -> Result<Service, ServiceError> {
         for address in &options.coordinators {
-            let checked = yard_runtime::tls::endpoint(address);
-            checked.map_err(|error| ServiceError::Refused(chain(&error)))?;
+            yard_runtime::tls::endpoint(address)
+                .map_err(|error| ServiceError::Refused(chain(&error)))?;
         }
         files::private_folder(&options.directory)?;
         Ok(Service {
@@ -167,13 +171,14 @@ impl Service {
         })
     }
 
-    /// The leader's questions from now on.
+    /// Subscribes to the leader's queries.
     #[must_use]
     pub fn queries(&self) -> broadcast::Receiver<Query> {
         self.queries.subscribe()
     }
 
-    /// Publishes work in `active` until SIGTERM or SIGINT. `hello` describes this instance.
+    /// Runs until SIGTERM or SIGINT, and publishes the leader's work in `active`. `hello` describes
+    /// this instance to the leader.
     ///
     /// # Errors
     /// If the cluster refuses this instance, or its files cannot be written.
@@ -185,17 +190,17 @@ impl Service {
         let mut signals = Signals::install().map_err(|error| {
             ServiceError::Failed(format!("cannot install signal handlers: {error}"))
         })?;
-        let manager = Manager::of_process();
-        let mut pulse = manager.pulse();
-        let mut serving = std::pin::pin!(self.serve(hello, active, &manager));
+        let systemd = Manager::of_process();
+        let mut watchdog = systemd.pulse();
+        let mut serving = std::pin::pin!(self.serve(hello, active, &systemd));
         loop {
             tokio::select! {
                 result = &mut serving => return result,
-                () = pulse.beat() => manager.alive(),
+                () = watchdog.beat() => systemd.alive(),
                 signal = signals.next() => if signal == Signal::Stop { break },
             }
         }
-        manager.stopping();
+        systemd.stopping();
         tracing::info!("service stopping");
         Ok(())
     }
@@ -204,12 +209,12 @@ impl Service {
         &self,
         hello: Bytes,
         active: &watch::Sender<Option<Active>>,
-        manager: &Manager,
+        systemd: &Manager,
     ) -> Result<(), ServiceError> {
         let directory = self.options.directory.join(IDENTITY);
         let roster = RefCell::new(Roster::load(&directory, &self.options.coordinators)?);
         let mut identity = identity::obtain(&self.options, &directory, &roster).await?;
-        manager.ready();
+        systemd.ready();
         loop {
             let tls: Arc<ClientTls> = ClientTls::new(&identity).map_err(|error| {
                 ServiceError::Refused(format!("{}; {}", chain(&error), identity::NEW_TOKEN))
@@ -240,57 +245,63 @@ pub fn has_identity(directory: &std::path::Path) -> bool {
 /// Connects to one coordinator after another, until the cluster refuses this instance.
 async fn follow_leader(session: &Session<'_>) -> ServiceError {
     let mut backoff = RECONNECT;
-    let mut tries = 0;
-    let mut leader = None;
-    let (mut denied_since, mut warned): (Option<Instant>, Option<Instant>) = (None, None);
-    let mut next = 0;
+    let mut tries_in_round = 0;
+    let mut leader_hint = None;
+    let mut first_denied_at: Option<Instant> = None;
+    let mut last_warned_at: Option<Instant> = None;
+    let mut next_index = 0;
     loop {
         let addresses = session.roster.borrow().addresses();
-        let address = leader.take().unwrap_or_else(|| {
-            next += 1;
-            addresses[(next - 1) % addresses.len()].clone()
+        let address = leader_hint.take().unwrap_or_else(|| {
+            let address = addresses[next_index % addresses.len()].clone();
+            next_index += 1;
+            address
         });
-        let began = Instant::now();
-        let mut welcomed = false;
-        let end = session.run(&address, &mut welcomed).await;
+        let try_started_at = Instant::now();
+        let mut was_accepted = false;
+        let close_reason = session.run(&address, &mut was_accepted).await;
         session.active.send_replace(None);
-        if welcomed {
-            (denied_since, warned) = (None, None);
-            // A leader that closes each stream immediately is not retried in a tight loop.
-            if began.elapsed() > yard_proto::instance::HEARTBEAT {
-                (backoff, tries) = (RECONNECT, 0);
+        if was_accepted {
+            first_denied_at = None;
+            last_warned_at = None;
+            // Reset the backoff only after a lasting connection, so that a leader that closes each
+            // stream immediately is not retried in a tight loop.
+            if try_started_at.elapsed() > yard_proto::instance::HEARTBEAT {
+                backoff = RECONNECT;
+                tries_in_round = 0;
             }
         }
-        let why = match end {
+        let reason = match close_reason {
             End::Fatal(error) => return error,
-            End::Denied(why) => {
-                if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIAL_TIMEOUT {
+            End::Denied(reason) => {
+                if first_denied_at.get_or_insert_with(Instant::now).elapsed() > DENIAL_TIMEOUT {
                     let fix = identity::NEW_TOKEN;
-                    let message = format!("the cluster rejects this service: {why}; {fix}");
+                    let message = format!("the cluster rejects this service: {reason}; {fix}");
                     return ServiceError::Refused(message);
                 }
-                why
+                reason
             }
-            End::Redirected(to, why) => {
-                leader = to;
-                why
+            End::Redirected(leader_address, reason) => {
+                leader_hint = leader_address;
+                reason
             }
-            End::Lost(why) => why,
+            End::Lost(reason) => reason,
         };
-        let is_due = warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
-        if welcomed || (is_due && leader.is_none()) {
-            tracing::warn!(address, why, "not connected to the leader; retrying");
-            warned = Some(Instant::now());
+        let is_warning_due =
+            last_warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARNING_INTERVAL);
+        if was_accepted || (is_warning_due && leader_hint.is_none()) {
+            tracing::warn!(address, why = reason, "not connected to the leader; retrying");
+            last_warned_at = Some(Instant::now());
         }
-        tries += 1;
-        if tries > addresses.len() {
-            tries = 0;
+        tries_in_round += 1;
+        if tries_in_round > addresses.len() {
+            tries_in_round = 0;
             sleep(backoff.next(rand::random())).await;
         }
     }
 }
 
-/// An error with all of its causes.
+/// Formats an error and all of its causes, separated by colons.
 #[must_use]
 pub fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| (*error).source());

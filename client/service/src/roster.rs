@@ -15,6 +15,7 @@ const FILE: &str = "coordinators.json";
 #[derive(Debug)]
 pub(super) struct Roster {
     path: PathBuf,
+    /// The content of the file, so that it is written only after a change.
     saved: Saved,
     current: Saved,
 }
@@ -23,16 +24,24 @@ pub(super) struct Roster {
 struct Saved {
     /// The highest incarnation seen.
     incarnation: u32,
-    /// The log position of `members` in that incarnation.
+    /// The Raft log index of the coordinator list in that incarnation.
+    #[serde(rename = "index")]
     index: u64,
+    /// The coordinator addresses that the cluster has reported.
     members: Vec<String>,
-    /// The addresses that the operator gave last. They may be the only ones that lead there.
+    /// The addresses that the operator configured last. They may be the only ones that are
+    /// reachable from this host.
+    #[serde(rename = "given")]
     given: Vec<String>,
 }
 
 impl Roster {
-    /// Reads the file in the identity's directory. `given` replaces earlier given addresses.
-    pub(super) fn load(directory: &Path, given: &[String]) -> Result<Roster, ServiceError> {
+    /// Reads the roster file from the identity directory. Unless `configured_addresses` is empty,
+    /// it replaces the addresses that were configured earlier.
+    pub(super) fn load(
+        directory: &Path,
+        configured_addresses: &[String],
+    ) -> Result<Roster, ServiceError> {
         let path = directory.join(FILE);
         let saved = if path.exists() {
             serde_json::from_slice(&files::read(&path, CONFIG_FILE_BYTES_MAX)?).map_err(
@@ -42,8 +51,8 @@ impl Roster {
             Saved::default()
         };
         let mut current = saved.clone();
-        if !given.is_empty() {
-            current.given = given.to_vec();
+        if !configured_addresses.is_empty() {
+            current.given = configured_addresses.to_vec();
         }
         if current.given.is_empty() && current.members.is_empty() {
             let message = "no coordinator is known; pass --server HOST:PORT, or set `coordinators`";
@@ -52,14 +61,16 @@ impl Roster {
         Ok(Roster { path, saved, current })
     }
 
-    /// The addresses to try, those of the cluster's own list first.
+    /// The addresses to try: first those that the cluster has reported, then the configured ones.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let Saved { members, given, .. } = &self.current;
-        members.iter().chain(given.iter().filter(|it| !members.contains(it))).cloned().collect()
+        let Saved { members, given: configured_addresses, .. } = &self.current;
+        let additional = configured_addresses.iter().filter(|address| !members.contains(address));
+        members.iter().chain(additional).cloned().collect()
     }
 
     pub(super) fn client(&self, identity: Identity) -> Options {
-        // A service may not ask for the cluster's status, so the client must not learn from it.
+        // A service may not call `Status`. The maximum index keeps the client from doing so to
+        // refresh its coordinator list.
         Options {
             members_index: u64::MAX,
             life: self.incarnation(),
@@ -71,25 +82,27 @@ impl Roster {
         self.current.incarnation
     }
 
-    /// Takes the list of a coordinator of this incarnation, unless a later one is known.
+    /// Records and saves an incarnation and its coordinator list, unless newer ones are known.
     pub(super) fn learn(
         &mut self,
         incarnation: u32,
         list: Option<Members>,
     ) -> Result<(), ServiceError> {
-        let known = &mut self.current;
-        if incarnation > known.incarnation {
-            // Log positions start again after a restore.
-            (known.incarnation, known.index) = (incarnation, 0);
+        let state = &mut self.current;
+        if incarnation > state.incarnation {
+            // Log indexes of different incarnations cannot be compared.
+            state.incarnation = incarnation;
+            state.index = 0;
         }
-        let is_current = |list: &Members| {
-            incarnation == known.incarnation
-                && list.index >= known.index
+        let is_up_to_date = |list: &Members| {
+            incarnation == state.incarnation
+                && list.index >= state.index
                 && !list.members.is_empty()
         };
-        if let Some(list) = list.filter(is_current) {
+        if let Some(list) = list.filter(is_up_to_date) {
             let addresses = list.members.into_iter().map(|member| member.address);
-            (known.index, known.members) = (list.index, addresses.take(MEMBERS_MAX).collect());
+            state.index = list.index;
+            state.members = addresses.take(MEMBERS_MAX).collect();
         }
         self.save()
     }

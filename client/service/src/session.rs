@@ -21,22 +21,22 @@ use yard_proto::internal::{
 use yard_runtime::identity::PrincipalKind;
 use yard_runtime::tls::{self, ClientTls, Expect};
 
-/// Messages that wait to be sent. Further reports are dropped.
+/// The capacity of the send queue. While it is full, further messages are dropped.
 const QUEUE_LEN_MAX: usize = 1_024;
 
 /// Why a stream closed.
 pub(super) enum End {
     /// The coordinator is unreachable or failed.
     Lost(String),
-    /// It does not lead; it may have named the leader's address.
+    /// The coordinator is not the leader. Holds the leader's address, if known, and the reason.
     Redirected(Option<String>, String),
-    /// It does not accept the certificate.
+    /// The coordinator does not accept the certificate.
     Denied(String),
     /// The service has to exit.
     Fatal(ServiceError),
 }
 
-/// What all streams with one certificate share.
+/// The state that is shared by all streams that use the same certificate.
 pub(super) struct Session<'a> {
     pub(super) tls: Arc<ClientTls>,
     pub(super) hello: Bytes,
@@ -46,26 +46,26 @@ pub(super) struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Runs a stream until it closes. Sets `welcomed` once a leader has accepted this instance.
-    pub(super) async fn run(&self, address: &str, welcomed: &mut bool) -> End {
+    /// Runs a stream until it closes. Sets `was_accepted` once a leader has accepted this instance.
+    pub(super) async fn run(&self, address: &str, was_accepted: &mut bool) -> End {
         let channel = match tls::channel(address, &self.tls, Expect::Any(PrincipalKind::Member)) {
             Ok(channel) => channel,
             Err(error) => return End::Lost(chain(&error)),
         };
         let mut client =
             InstanceServiceClient::new(channel).max_decoding_message_size(INTERNAL_FRAME_BYTES_MAX);
-        let (stream, queue) = mpsc::channel(QUEUE_LEN_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
         let incarnation = self.roster.borrow().incarnation();
         let hello = InstanceHello { payload: self.hello.clone(), incarnation };
-        send(&stream, instance_message::What::Hello(hello));
-        let replies = match timeout(TIMEOUT, client.attach(ReceiverStream::new(queue))).await {
+        send(&sender, instance_message::What::Hello(hello));
+        let replies = match timeout(TIMEOUT, client.attach(ReceiverStream::new(receiver))).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return failed(&status),
             Err(_) => return timed_out(),
         };
         tokio::select! {
-            Err(end) = self.receive(address, replies, &stream, welcomed) => end,
-            never = send_heartbeats(&stream) => match never {},
+            Err(reason) = self.receive(address, replies, &sender, was_accepted) => reason,
+            never = send_heartbeats(&sender) => match never {},
         }
     }
 
@@ -73,8 +73,8 @@ impl Session<'_> {
         &self,
         address: &str,
         mut replies: Streaming<InstanceReply>,
-        stream: &mpsc::Sender<InstanceMessage>,
-        welcomed: &mut bool,
+        sender: &mpsc::Sender<InstanceMessage>,
+        was_accepted: &mut bool,
     ) -> Result<Infallible, End> {
         use instance_reply::What;
         loop {
@@ -82,9 +82,9 @@ impl Session<'_> {
             let reply = reply.map_err(|status| failed(&status))?;
             let reply =
                 reply.ok_or_else(|| End::Lost("the coordinator closed the stream".into()))?;
-            let known = self.roster.borrow().incarnation();
+            let known_incarnation = self.roster.borrow().incarnation();
             match reply.what {
-                Some(What::Welcome(welcome)) if welcome.incarnation < known => {
+                Some(What::Welcome(welcome)) if welcome.incarnation < known_incarnation => {
                     return Err(End::Lost(format!(
                         "the coordinator belongs to incarnation {} of the cluster, which has since \
                          been restored",
@@ -92,30 +92,35 @@ impl Session<'_> {
                     )));
                 }
                 Some(What::Welcome(welcome)) => {
-                    let learned =
-                        self.roster.borrow_mut().learn(welcome.incarnation, welcome.members);
-                    learned.map_err(End::Fatal)?;
-                    *welcomed = true;
+                    self.roster
+                        .borrow_mut()
+                        .learn(welcome.incarnation, welcome.members)
+                        .map_err(End::Fatal)?;
+                    *was_accepted = true;
                     tracing::info!(service = welcome.service, address, "connected to the leader");
                     for problem in welcome.warnings {
                         tracing::warn!(problem, "a setting has no effect");
                     }
                 }
-                Some(What::Members(members)) if *welcomed => {
-                    self.roster.borrow_mut().learn(known, Some(members)).map_err(End::Fatal)?;
+                Some(What::Members(members)) if *was_accepted => {
+                    self.roster
+                        .borrow_mut()
+                        .learn(known_incarnation, Some(members))
+                        .map_err(End::Fatal)?;
                 }
-                Some(What::Work(work)) if *welcomed => {
-                    let active = Active { work, stream: stream.clone() };
+                Some(What::Work(work)) if *was_accepted => {
+                    let active = Active { work, stream: sender.clone() };
                     if self.active.send_replace(Some(active)).is_none() {
                         tracing::info!("this instance is active");
                     }
                 }
-                Some(What::Query(it)) => {
-                    // Not every kind of service answers queries.
+                Some(What::Query(query)) => {
+                    // Sending fails without a subscriber, which is fine: not every service answers
+                    // queries.
                     let _ = self.queries.send(Query {
-                        id: it.id,
-                        payload: it.payload,
-                        stream: stream.clone(),
+                        id: query.id,
+                        payload: query.payload,
+                        stream: sender.clone(),
                     });
                 }
                 Some(What::Standby(standby)) => {
@@ -129,25 +134,26 @@ impl Session<'_> {
                     let message = format!("the cluster refuses this instance: {}", refusal.reason);
                     return Err(End::Fatal(ServiceError::Refused(message)));
                 }
-                // `None` is a message of a later version.
+                // `None` is a message type that this version does not know.
                 Some(What::Heartbeat(_) | What::Members(_) | What::Work(_)) | None => {}
             }
         }
     }
 }
 
-async fn send_heartbeats(stream: &mpsc::Sender<InstanceMessage>) -> Infallible {
+async fn send_heartbeats(sender: &mpsc::Sender<InstanceMessage>) -> Infallible {
     let mut ticks = interval(HEARTBEAT);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        send(stream, instance_message::What::Heartbeat(Heartbeat {}));
+        send(sender, instance_message::What::Heartbeat(Heartbeat {}));
     }
 }
 
-pub(super) fn send(stream: &mpsc::Sender<InstanceMessage>, what: instance_message::What) {
-    // If the queue is closed or stays full, the receiving side times out.
-    let _ = stream.try_send(InstanceMessage { what: Some(what) });
+pub(super) fn send(sender: &mpsc::Sender<InstanceMessage>, payload: instance_message::What) {
+    // Ignore errors: if the queue is closed or stays full, the coordinator receives no heartbeats
+    // and closes the stream.
+    let _ = sender.try_send(InstanceMessage { what: Some(payload) });
 }
 
 fn timed_out() -> End {
@@ -155,9 +161,9 @@ fn timed_out() -> End {
 }
 
 fn failed(status: &Status) -> End {
-    let why = std::error::Error::source(status).map_or_else(|| status.message().into(), chain);
+    let reason = std::error::Error::source(status).map_or_else(|| status.message().into(), chain);
     match status.code() {
-        Code::Unauthenticated | Code::PermissionDenied => End::Denied(why),
-        _ => End::Lost(why),
+        Code::Unauthenticated | Code::PermissionDenied => End::Denied(reason),
+        _ => End::Lost(reason),
     }
 }
