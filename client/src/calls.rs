@@ -14,8 +14,8 @@ use yard_proto::v1::{self, cluster_service_client, image_service_client, node_se
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 impl Client {
-    /// Calls the unary RPC that takes this request, and retries it across coordinators. If the
-    /// request changes something and has no request id, it gets one, so retries are harmless.
+    /// Calls the unary RPC that takes this request, and retries it across coordinators. A mutating
+    /// request without a request id gets a new one, so that retries are idempotent.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -70,71 +70,71 @@ macro_rules! shorthands {
 // These names are released. A new RPC needs no entry: use `Client::call`.
 shorthands! {
     // JobService
-    /// Takes a job, or only checks it.
+    /// Submits a job or, in a dry run, only validates it.
     submit(SubmitRequest);
-    /// One job.
+    /// Returns one job.
     job(GetJobRequest);
-    /// A page of jobs.
+    /// Lists a page of jobs.
     jobs(ListJobsRequest);
-    /// A page of the tasks of a job.
+    /// Lists a page of a job's tasks.
     tasks(ListTasksRequest);
-    /// A page of the attempts of a job.
+    /// Lists a page of a job's attempts.
     attempts(AttemptsRequest);
-    /// Why a job is as it is.
+    /// Explains a job's current state, as `yard why` does.
     explain(ExplainRequest);
-    /// A page of a directory of a job.
+    /// Lists a page of a directory of a job or a volume.
     list_files(ListFilesRequest);
-    /// Ends tasks.
+    /// Cancels a job, or some of its tasks.
     cancel(CancelRequest);
-    /// Starts nothing more of a job until it is released.
+    /// Puts a job on hold: no further attempt starts until the job is released.
     hold(HoldRequest);
-    /// Ends a hold.
+    /// Releases a job that is on hold.
     release(ReleaseRequest);
-    /// Stops the attempts that run, and queues their tasks again.
+    /// Stops the running attempts, and queues their tasks again.
     requeue(RequeueRequest);
-    /// Stops the attempts that run, and starts nothing of a job until it is resumed.
+    /// Stops the running attempts, and starts no new ones until the job is resumed.
     suspend(SuspendRequest);
-    /// Ends a suspension.
+    /// Resumes a suspended job.
     resume(ResumeRequest);
-    /// Forgets a job that has ended, with its output.
+    /// Removes a finished job, with its logs and outputs.
     remove_job(RemoveJobRequest);
-    /// What an attempt has left.
+    /// Lists an attempt's outputs, and where they are stored.
     outputs(ListOutputsRequest);
-    /// Changes what may change at any time.
+    /// Changes a job's priority, time limit or concurrency limit, even while it runs.
     adjust(AdjustRequest);
 
     // NodeService
-    /// A page of nodes.
+    /// Lists a page of nodes.
     nodes(ListNodesRequest);
-    /// One node.
+    /// Returns one node.
     node(GetNodeRequest);
-    /// Passes on what a cloud has announced for a node.
+    /// Records a cloud's notice that a node will be paused, restarted or reclaimed.
     set_notice(SetNoticeRequest);
-    /// Places nothing new on a node.
+    /// Stops new placements on a node.
     drain(DrainRequest);
     /// Ends a drain or a cordon.
     undrain(UndrainRequest);
-    /// Lets a node look at itself anew.
+    /// Runs a node's health checks again.
     check_node(CheckNodeRequest);
-    /// Says that a machine is off.
+    /// Confirms that a node is powered off, so that none of its processes can still be running.
     confirm_dead(ConfirmDeadRequest);
-    /// Takes a node out for good.
+    /// Removes a node permanently.
     remove_node(RemoveNodeRequest);
-    /// A token with which a machine joins.
+    /// Creates a token with which a machine joins as a node.
     join_token(CreateJoinTokenRequest);
 
     // SpendingService
-    /// The time and cost of the machines of managed pools.
+    /// Returns the time and cost of the machines of managed pools.
     costs(GetCostsRequest);
-    /// All budgets, with their spending.
+    /// Lists all budgets, with their spending.
     budgets(ListBudgetsRequest);
     /// Sets or removes a budget.
     set_budget(SetBudgetRequest);
 
     // MachineService
-    /// A page of the machines of managed pools.
+    /// Lists a page of the machines of managed pools.
     machines(ListMachinesRequest);
-    /// One machine, with its errors.
+    /// Returns one machine, with its errors.
     machine(GetMachineRequest);
     /// Starts to remove a machine.
     remove_machine(RemoveMachineRequest);
@@ -148,27 +148,27 @@ shorthands! {
     checkpoint(CheckpointRequest);
 
     // SampleService
-    /// What running jobs use.
+    /// Returns the latest resource usage of running jobs.
     samples(LatestSamplesRequest);
 
     // MetricService
-    /// A page of a job's metric series.
+    /// Returns a page of a job's metric series.
     metrics(ReadMetricsRequest);
-    /// A page of the last values of tasks.
+    /// Returns a page of the latest metric values of tasks.
     latest_metrics(LatestMetricsRequest);
 
     // HistoryService
-    /// A page of audit records.
+    /// Lists a page of audit records.
     audit(AuditRequest);
-    /// GPU-hours, CPU-hours and cost.
+    /// Reports GPU-hours, CPU-hours and cost.
     usage_report(UsageReportRequest);
-    /// A page of the experiments of current and past jobs.
+    /// Lists a page of the experiments of current and past jobs.
     experiment_summaries(ExperimentsRequest);
 
-    // HolderService
-    /// A page of queues.
+    // HolderService: queues, pools, workspaces and their settings
+    /// Lists a page of queues.
     queues(ListQueuesRequest);
-    /// One queue.
+    /// Returns one queue.
     queue(GetQueueRequest);
     /// Adds a queue.
     create_queue(CreateQueueRequest);
@@ -190,81 +190,81 @@ shorthands! {
     remove_reservation(RemoveReservationRequest);
     /// Removes a queue.
     remove_queue(RemoveQueueRequest);
-    /// A page of pools.
+    /// Lists a page of pools.
     pools(ListPoolsRequest);
-    /// One pool.
+    /// Returns one pool.
     pool(GetPoolRequest);
     /// Adds a pool.
     create_pool(CreatePoolRequest);
     /// Changes a pool.
     set_pool(SetPoolRequest);
-    /// Changes or removes what machines of a pool do before they take work.
+    /// Sets or removes the setup script that a pool's nodes run before they accept jobs.
     set_pool_setup(SetPoolSetupRequest);
     /// Creates a managed pool, or changes how a pool gets its machines.
     configure_pool(ConfigurePoolRequest);
     /// Removes a pool.
     remove_pool(RemovePoolRequest);
-    /// A page of workspaces.
+    /// Lists a page of workspaces.
     workspaces(ListWorkspacesRequest);
-    /// One workspace.
+    /// Returns one workspace.
     workspace(GetWorkspaceRequest);
     /// Adds a workspace.
     create_workspace(CreateWorkspaceRequest);
     /// Removes a workspace.
     remove_workspace(RemoveWorkspaceRequest);
-    /// The volumes and unfinished jobs that use a secret or a volume.
+    /// Lists the volumes and unfinished jobs that use a secret or a volume.
     references(GetReferencesRequest);
-    /// Changes or removes what jobs may have together.
+    /// Sets or removes a quota.
     set_limit(SetLimitRequest);
-    /// A page of settings.
+    /// Lists a page of settings.
     settings(ListSettingsRequest);
     /// Changes or removes a setting.
     set_setting(SetSettingRequest);
 
     // SecretService
-    /// Makes a secret, or gives it another value.
+    /// Creates a secret, or replaces its value.
     set_secret(SetSecretRequest);
-    /// A page of secrets: names alone.
+    /// Lists a page of secrets, without their values.
     secrets(ListSecretsRequest);
     /// Removes a secret.
     remove_secret(RemoveSecretRequest);
 
     // ImageService
-    /// The images that a node has.
+    /// Lists the images on a node.
     images(ListImagesRequest);
-    /// Takes an image from a node.
+    /// Removes an image from a node.
     remove_image(RemoveImageRequest);
-    /// Sets or removes the cluster's login for a registry.
+    /// Sets or removes the cluster's credentials for a registry.
     set_registry_login(SetRegistryLoginRequest);
-    /// The registries that have one.
+    /// Lists the registries for which the cluster has credentials.
     registry_logins(ListRegistryLoginsRequest);
 
     // VolumeService
-    /// A page of volumes.
+    /// Lists a page of volumes.
     volumes(ListVolumesRequest);
     /// Adds a volume.
     create_volume(CreateVolumeRequest);
-    /// Describes a volume anew.
+    /// Replaces a volume's definition.
     set_volume(SetVolumeRequest);
-    /// A page of volumes that nodes serve.
+    /// Lists a page of the volumes that nodes serve.
     file_servers(ListFileServersRequest);
     /// Removes a volume.
     remove_volume(RemoveVolumeRequest);
 
     // UserService
-    /// Who the caller is.
+    /// Returns the caller's user and roles.
     who_am_i(WhoAmIRequest);
-    /// A page of users.
+    /// Lists a page of users.
     users(ListUsersRequest);
-    /// One user.
+    /// Returns one user.
     user(GetUserRequest);
     /// Adds a user.
     add_user(AddUserRequest);
-    /// Replaces what a user may do.
+    /// Replaces a user's roles and Unix login.
     set_user(SetUserRequest);
     /// Disables or enables a user.
     disable_user(DisableUserRequest);
-    /// Refuses a certificate, or all that a user has.
+    /// Revokes one certificate, or all certificates of a user.
     revoke(RevokeRequest);
     /// Creates a token for a short-lived certificate of the caller.
     session_token(CreateSessionTokenRequest);
@@ -274,39 +274,40 @@ shorthands! {
     set_sso(SetSsoRequest);
     /// Links a user to an account of the identity provider.
     link_sso(LinkSsoRequest);
-    /// A token with which a user logs in.
+    /// Creates a token with which a user logs in.
     login_token(CreateLoginTokenRequest);
-    /// A certificate that cannot be renewed, for any user.
+    /// Issues a non-renewable certificate for any user.
     create_credential(CreateCredentialRequest);
-    /// A new certificate for the caller.
+    /// Issues a new certificate for the caller.
     renew_certificate(RenewCertificateRequest);
 
     // ServiceService
     /// Adds a service.
     add_service(AddServiceRequest);
-    /// A token with which one instance of a service logs in.
+    /// Creates a token with which one instance of a service logs in.
     service_token(CreateServiceTokenRequest);
-    /// All services.
+    /// Lists all services.
     services(ListServicesRequest);
     /// Removes a service.
     remove_service(RemoveServiceRequest);
 
     // ClusterService
-    /// How the cluster is.
+    /// Returns the status of the cluster and its coordinators.
     status(StatusRequest);
-    /// A token with which a machine joins as a member.
+    /// Creates a token with which a machine joins as a coordinator.
     member_token(CreateMemberTokenRequest);
-    /// Lets a member vote. Done twice it is as done once.
+    /// Makes a coordinator a Raft voter. Idempotent.
     add_member(AddMemberRequest);
-    /// Takes a member out. Done twice it is as done once.
+    /// Removes a coordinator. Idempotent.
     remove_member(RemoveMemberRequest);
-    /// Moves a coordinator's data and then removes it. Repeat it until that is done.
+    /// Moves a coordinator's data to the others, and then removes it. Repeat the call until it
+    /// reports completion.
     decommission_member(DecommissionMemberRequest);
-    /// How well keys, code, outputs and logs are replicated.
+    /// Reports how well keys, code, outputs and logs are replicated.
     replication_status(ReplicationStatusRequest);
-    /// Another member is to lead. Done twice it is as done once.
+    /// Transfers the leadership to another coordinator. Idempotent.
     transfer_leader(TransferLeaderRequest);
-    /// Raises the feature level by one. Done twice it is as done once.
+    /// Raises the feature level by one. Idempotent.
     raise_level(RaiseFeatureLevelRequest);
 }
 
@@ -344,7 +345,8 @@ impl Client {
         self.attempt(open).await
     }
 
-    /// What the setup of its pool wrote on a node, in pieces. One that breaks off is begun anew.
+    /// Streams the log of the pool's setup script on a node. If the stream breaks, call again to
+    /// read it from the beginning.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -360,7 +362,7 @@ impl Client {
         self.attempt(open).await
     }
 
-    /// Brings an image to a node, and tells how far it is.
+    /// Pulls an image to a node, and streams the progress.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -376,25 +378,25 @@ impl Client {
         self.attempt(open).await
     }
 
-    /// Events of jobs, from an index on.
+    /// Watches the events of jobs, starting at a Raft log index.
     #[must_use]
     pub fn watch_jobs(&self, request: v1::WatchJobsRequest) -> Watch {
         Watch::of_jobs(self.clone(), request)
     }
 
-    /// Everything that happens, from an index on.
+    /// Watches all events of the cluster, starting at a Raft log index.
     #[must_use]
     pub fn events(&self, request: v1::EventsRequest) -> Watch {
         Watch::of_all(self.clone(), request)
     }
 
-    /// A file of a job.
+    /// Streams a file of a job or a volume.
     #[must_use]
     pub fn read_file(&self, request: v1::ReadFileRequest) -> FileBytes {
         FileBytes::new(self.clone(), request)
     }
 
-    /// What ranks wrote.
+    /// Streams the logs of an attempt's ranks.
     #[must_use]
     pub fn logs(&self, request: v1::LogsRequest) -> Logs {
         Logs::new(self.clone(), request)

@@ -1,4 +1,4 @@
-//! The client: one channel to each member, and the loop that every call goes through.
+//! The client: one gRPC channel per coordinator, and the retry loop that every call goes through.
 
 use crate::error::{ClientError, RetryDecision, cause_of, judge};
 use crate::route::{Next, RetryState, Route};
@@ -20,47 +20,48 @@ use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{self, ClientTls, Expect};
 
-/// Waits between rounds over all members.
+/// Delays between rounds over all coordinators.
 const BACKOFF: Backoff = Backoff::new(50, 1_000);
-/// The least that one try gets, however little patience is left.
+/// A call gives up if less than this would remain of its retry timeout for the next try.
 const TRY_LEAST: Duration = Duration::from_millis(100);
-/// How long a call waits before that is told.
+/// How long a call is retried before `on_wait` is called.
 const QUIET: Duration = Duration::from_secs(1);
-/// How long a member may take to tell the list of members.
+/// The timeout for fetching the list of coordinators.
 const LEARN: Duration = Duration::from_secs(1);
 
-/// Whom to call, as whom, and how patiently.
+/// The coordinators to call, the caller's identity, and the timeouts.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of members, the likeliest first.
+    /// The `host:port` addresses of coordinators, in the order in which they are tried.
     pub addresses: Vec<String>,
-    /// Who calls.
+    /// The caller's certificate and key, and the cluster's CAs.
     pub identity: Identity,
-    /// How long a call goes on being tried while no member can do it.
+    /// The retry timeout: how long a call is retried while no coordinator can serve it.
     pub patience: Duration,
-    /// How long one member may take to answer.
+    /// How long one coordinator may take to respond.
     pub try_timeout: Duration,
-    /// Is told once, while a call waits, that no member could do it so far, and why.
+    /// Called with the last error, at most once per call, when a call has been retried for a
+    /// second.
     pub on_wait: fn(&str),
-    /// The position of the list of members that `addresses` are from; 0: of none.
+    /// The Raft log index of the coordinator list that `addresses` came from, or 0 if unknown.
     pub members_index: u64,
-    /// The latest life of the cluster that was heard of; 0: of none.
+    /// The latest known incarnation of the cluster, or 0 if unknown.
     pub life: u32,
 }
 
-/// The members, as one of them told.
+/// The list of coordinators, as one of them reported it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
-    /// The position of the list in the log: a later list replaces an earlier one.
+    /// The Raft log index of the list. A list with a higher index replaces this one.
     pub index: u64,
-    /// `host:port` of each.
+    /// The `host:port` address of each coordinator.
     pub addresses: Vec<String>,
-    /// The life of the cluster that it is of: members of an earlier one are not believed.
+    /// The cluster's incarnation. Responses from an earlier incarnation are ignored.
     pub life: u32,
 }
 
 impl Options {
-    /// With a patience that lasts over an election, and an answer within half a minute.
+    /// Options with a retry timeout of 8 s, which outlasts an election, and 30 s for each try.
     #[must_use]
     pub fn new(addresses: Vec<String>, identity: Identity) -> Options {
         Options {
@@ -93,11 +94,11 @@ struct Shared {
 struct Members {
     route: Route,
     channels: BTreeMap<String, Channel>,
-    /// The position of the newest list that is known.
+    /// The Raft log index of the newest known coordinator list.
     index: u64,
-    /// The newest list, if it was learnt here.
+    /// The newest coordinator list, if this client has fetched one.
     learnt: Option<Roster>,
-    /// The latest life of the cluster that was heard of.
+    /// The latest known incarnation of the cluster.
     life: u32,
 }
 
@@ -108,10 +109,11 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// A client that connects when it is used.
+    /// Creates a client. It opens its connections on first use.
     ///
     /// # Errors
-    /// If there is no address, one is no `host:port`, or the identity cannot be used now.
+    /// If there is no address, an address is not `host:port`, or the identity is not currently
+    /// valid.
     pub fn connect(options: &Options) -> Result<Client, ClientError> {
         for address in &options.addresses {
             tls::endpoint(address).map_err(ClientError::Address)?;
@@ -119,18 +121,20 @@ impl Client {
         if options.addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
-        let route = Route::new(&options.addresses);
-        let channels = BTreeMap::new();
-        let index = options.members_index;
-        let life = options.life;
-        let members = Members { route, channels, index, learnt: None, life };
+        let coordinators = Members {
+            route: Route::new(&options.addresses),
+            channels: BTreeMap::new(),
+            index: options.members_index,
+            learnt: None,
+            life: options.life,
+        };
         Ok(Client {
             patience: options.patience,
             shared: Arc::new(Shared {
                 tls: ClientTls::new(&options.identity)?,
                 try_timeout: options.try_timeout,
                 on_wait: options.on_wait,
-                members: Mutex::new(members),
+                members: Mutex::new(coordinators),
             }),
         })
     }
@@ -138,15 +142,15 @@ impl Client {
     /// Uses a renewed certificate for connections from now on.
     ///
     /// # Errors
-    /// If the identity cannot be used now; the old one then stays.
+    /// If the identity is not currently valid. The old one then stays in use.
     pub fn replace_identity(&self, identity: &Identity) -> Result<(), ClientError> {
         self.shared.tls.replace(identity)?;
-        // Those that are open go on with the old one, which nobody believes for long.
+        // Open connections would keep using the old certificate, which expires soon.
         self.members().channels.clear();
         Ok(())
     }
 
-    /// The list of members, if a newer one than that of the options was learnt.
+    /// The list of coordinators, if the client has fetched a newer one than that of its options.
     #[must_use]
     pub fn learnt(&self) -> Option<Roster> {
         self.members().learnt.clone()
@@ -158,8 +162,9 @@ impl Client {
     /// If no coordinator answers.
     pub async fn prefer_leader(&self) -> Result<(), ClientError> {
         let status = self.status(StatusRequest { brief: true }).await?;
-        let leader = status.leader.map(|it| it.member_id).filter(|id| *id != status.answered_by);
-        if let Some(leader) = status.members.iter().find(|member| Some(member.id) == leader) {
+        let leader_id =
+            status.leader.map(|leader| leader.member_id).filter(|id| *id != status.answered_by);
+        if let Some(leader) = status.members.iter().find(|member| Some(member.id) == leader_id) {
             self.follow(&leader.address);
         }
         Ok(())
@@ -170,26 +175,27 @@ impl Client {
         self.shared.on_wait
     }
 
-    /// How long one member may take to answer.
+    /// How long one coordinator may take to respond.
     pub(crate) fn try_timeout(&self) -> Duration {
         self.shared.try_timeout
     }
 
-    /// Tries a call until it is answered. `call` is made anew for each try, with the same request.
+    /// Retries a call across coordinators until it succeeds, fails permanently, or the retry
+    /// timeout expires. `call` runs once per try, and must send the same request each time.
     pub(crate) async fn attempt<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let began = Instant::now();
-        let mut told = false;
-        let until = began + self.patience;
+        let started_at = Instant::now();
+        let mut has_reported_wait = false;
+        let deadline = started_at + self.patience;
         let mut backoff = BACKOFF;
-        let mut tries = RetryState::default();
+        let mut retry_state = RetryState::default();
         loop {
-            let (address, channel, members) = self.pick()?;
+            let (address, channel, coordinator_count) = self.pick()?;
             let status = match timeout(self.shared.try_timeout, call(channel.clone())).await {
                 Ok(Ok(response)) => match self.former(response.metadata()) {
-                    Some(life) => former_life(life),
+                    Some(incarnation) => former_life(incarnation),
                     None => {
                         if self.is_news(&response) {
                             self.learn(channel).await;
@@ -198,94 +204,103 @@ impl Client {
                     }
                 },
                 Ok(Err(status)) => match self.former(status.metadata()) {
-                    Some(life) => former_life(life),
+                    Some(incarnation) => former_life(incarnation),
                     None => status,
                 },
                 Err(_) => Status::unavailable("no response"),
             };
-            let next = match judge(&status) {
+            let next_try = match judge(&status) {
                 RetryDecision::Final => return Err(status.into()),
-                // In the end hints are not followed: they may lead in a circle, past the others.
-                RetryDecision::Ask(leader) if leader != address && Instant::now() < until => {
+                // After the deadline, ignore leader hints: they may form a cycle that never reaches
+                // the other coordinators.
+                RetryDecision::Ask(leader) if leader != address && Instant::now() < deadline => {
                     self.follow(&leader);
-                    tries.hinted(&address)
+                    retry_state.hinted(&address)
                 }
                 RetryDecision::Ask(_) | RetryDecision::Again => {
                     self.members().route.leave(&address);
-                    let answered = std::error::Error::source(&status).is_none();
-                    tries.failed(&address, cause_of(&status), answered, members)
+                    let did_respond = std::error::Error::source(&status).is_none();
+                    retry_state.failed(&address, cause_of(&status), did_respond, coordinator_count)
                 }
             };
-            let wait = match next {
+            let delay = match next_try {
                 Next::Now => Duration::ZERO,
                 Next::Wait => backoff.next(rand::random()).max(asked_to_wait(&status)),
             };
-            // A member that hangs may take all of the patience: the others are asked all the same.
-            if Instant::now() + wait + TRY_LEAST > until && tries.members() >= members {
-                return Err(give_up(tries));
+            // Try every coordinator at least once, even if one that hangs has used up the retry
+            // timeout.
+            if Instant::now() + delay + TRY_LEAST > deadline
+                && retry_state.members() >= coordinator_count
+            {
+                return Err(give_up(retry_state));
             }
-            if !told && began.elapsed() >= QUIET {
-                told = true;
+            if !has_reported_wait && started_at.elapsed() >= QUIET {
+                has_reported_wait = true;
                 (self.shared.on_wait)(&cause_of(&status));
             }
-            sleep(wait).await;
+            sleep(delay).await;
         }
     }
 
-    /// The life of whoever answers, if a later one is known: a member of before a restore that
-    /// still runs. What it says counts for nothing, and nobody obeys it.
-    fn former(&self, answer: &MetadataMap) -> Option<u32> {
-        // Absent if nobody answered.
-        let told = answer.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
-        let mut members = self.members();
-        if told >= members.life {
-            members.life = told;
+    /// Records the incarnation of the responding coordinator if it is current. Returns it instead
+    /// if a later one is known: that coordinator is left over from before a restore, and its
+    /// response must be ignored.
+    fn former(&self, metadata: &MetadataMap) -> Option<u32> {
+        // The header is absent if no coordinator responded.
+        let incarnation = metadata.get(INCARNATION)?.to_str().ok()?.parse::<u32>().ok()?;
+        let mut coordinators = self.members();
+        if incarnation >= coordinators.life {
+            coordinators.life = incarnation;
             return None;
         }
-        Some(told)
+        Some(incarnation)
     }
 
-    /// Whether whoever answers knows a newer list of members.
+    /// Whether the responding coordinator has a newer coordinator list than this client.
     fn is_news<T>(&self, response: &Response<T>) -> bool {
-        let told = response.metadata().get(MEMBERS_INDEX);
-        let told = told.and_then(|told| told.to_str().ok()?.parse::<u64>().ok());
-        told.is_some_and(|told| told > self.members().index)
+        let header = response.metadata().get(MEMBERS_INDEX);
+        let index = header.and_then(|header| header.to_str().ok()?.parse::<u64>().ok());
+        index.is_some_and(|index| index > self.members().index)
     }
 
-    /// Asks for the list of members: while the one that answers still does.
+    /// Fetches the list of coordinators through `channel`, whose coordinator has just responded and
+    /// may be unreachable later. Errors are ignored.
     async fn learn(&self, channel: Channel) {
         let mut client = ClusterServiceClient::new(channel);
-        let asked = client.status(StatusRequest { brief: true });
-        let Ok(Ok(answer)) = timeout(LEARN, asked).await else { return };
-        let status = answer.into_inner();
-        let known = status.members.into_iter().map(|member| member.address);
-        let addresses: Vec<String> =
-            known.filter(|address| tls::endpoint(address).is_ok()).take(MEMBERS_MAX).collect();
-        let mut members = self.members();
-        if !addresses.is_empty() && status.members_index > members.index {
-            members.route.learn(&addresses);
-            members.index = status.members_index;
-            let life = status.incarnation;
-            members.learnt = Some(Roster { index: status.members_index, addresses, life });
+        let status_call = client.status(StatusRequest { brief: true });
+        let Ok(Ok(response)) = timeout(LEARN, status_call).await else { return };
+        let status = response.into_inner();
+        let reported_addresses = status.members.into_iter().map(|member| member.address);
+        let addresses: Vec<String> = reported_addresses
+            .filter(|address| tls::endpoint(address).is_ok())
+            .take(MEMBERS_MAX)
+            .collect();
+        let mut coordinators = self.members();
+        if !addresses.is_empty() && status.members_index > coordinators.index {
+            coordinators.route.learn(&addresses);
+            coordinators.index = status.members_index;
+            let incarnation = status.incarnation;
+            coordinators.learnt =
+                Some(Roster { index: status.members_index, addresses, life: incarnation });
         }
     }
 
-    /// The member to ask, with its channel, and how many members are known.
+    /// The address and channel of the coordinator to try, and the number of known coordinators.
     fn pick(&self) -> Result<(String, Channel, usize), ClientError> {
-        let mut members = self.members();
-        let address = members.route.current().ok_or(ClientError::NoAddress)?.to_string();
-        let count = members.route.len();
-        if let Some(channel) = members.channels.get(&address) {
+        let mut coordinators = self.members();
+        let address = coordinators.route.current().ok_or(ClientError::NoAddress)?.to_string();
+        let count = coordinators.route.len();
+        if let Some(channel) = coordinators.channels.get(&address) {
             return Ok((address, channel.clone(), count));
         }
-        let expect = Expect::Any(PrincipalKind::Member);
-        let channel = tls::channel(&address, &self.shared.tls, expect);
+        let expected_peer = Expect::Any(PrincipalKind::Member);
+        let channel = tls::channel(&address, &self.shared.tls, expected_peer);
         let channel = channel.map_err(ClientError::Address)?;
-        members.channels.insert(address.clone(), channel.clone());
+        coordinators.channels.insert(address.clone(), channel.clone());
         Ok((address, channel, count))
     }
 
-    /// Follows a hint. One that is no address is a fault of the server, not a reason to stop.
+    /// Sends the next tries to `leader`. An invalid address is the server's fault, and is ignored.
     fn follow(&self, leader: &str) {
         match tls::endpoint(leader) {
             Ok(_) => self.members().route.prefer(leader),
@@ -294,28 +309,30 @@ impl Client {
     }
 
     fn members(&self) -> MutexGuard<'_, Members> {
-        // Nothing panics while it is held, and nothing is left half done.
+        // No code panics while it holds the lock, so the data is consistent even if poisoned.
         self.shared.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// How long the server wants to be left alone.
+/// The minimum delay before a retry that the server requests, or zero.
 fn asked_to_wait(status: &Status) -> Duration {
-    let after = Refused::read(status).retry_after_ms;
-    Duration::from_millis(after.unwrap_or(0))
+    let retry_after_ms = Refused::read(status).retry_after_ms;
+    Duration::from_millis(retry_after_ms.unwrap_or(0))
 }
 
-fn former_life(life: u32) -> Status {
+fn former_life(incarnation: u32) -> Status {
     Status::unavailable(format!(
-        "belongs to incarnation {life} of the cluster, which has since been restored"
+        "belongs to incarnation {incarnation} of the cluster, which has since been restored"
     ))
 }
 
-fn give_up(tries: RetryState) -> ClientError {
-    let answered = tries.answered();
-    let list = tries.into_list();
-    match list.last() {
-        Some((at, why)) if answered => ClientError::TimedOut(format!("{at}: {why}")),
-        Some(_) | None => ClientError::Unreachable(list),
+fn give_up(retry_state: RetryState) -> ClientError {
+    let did_any_respond = retry_state.answered();
+    let last_errors = retry_state.into_list();
+    match last_errors.last() {
+        Some((address, reason)) if did_any_respond => {
+            ClientError::TimedOut(format!("{address}: {reason}"))
+        }
+        Some(_) | None => ClientError::Unreachable(last_errors),
     }
 }

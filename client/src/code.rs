@@ -1,4 +1,4 @@
-//! Uploads of the files that travel with a job.
+//! Uploads a job's code bundle to the coordinators.
 
 use crate::{Client, ClientError};
 use bytes::Bytes;
@@ -11,50 +11,51 @@ use yard_proto::v1::{
     CodeRef, UploadListEnd, UploadRequest, UploadResponse, upload_request, upload_response,
 };
 
-/// Messages that wait to be sent; what makes them waits beyond it.
+/// The capacity of the send queue. Senders wait while it is full.
 const QUEUE_LEN_MAX: usize = 8;
 
-/// An upload whose list was told: the cluster has said what it lacks.
+/// An upload in progress: the file list was sent, and the coordinator has reported which file
+/// contents it lacks.
 #[derive(Debug)]
 pub struct Upload {
-    /// Positions of the contents to send, in order.
+    /// The positions of the file contents that must be sent, in order.
     pub missing: Vec<u32>,
     inputs: UploadInputs,
     answers: Streaming<UploadResponse>,
 }
 
-/// Where the missing contents go, one after the other.
+/// The sending side of an upload. It takes the missing file contents, one after the other.
 #[derive(Clone, Debug)]
 pub struct UploadInputs(mpsc::Sender<UploadRequest>);
 
 impl UploadInputs {
-    /// Sends the next bytes, from a thread that may wait. False: nobody takes them any more, and
-    /// [`Upload::finish`] says why.
+    /// Sends the next bytes, and blocks the thread while the queue is full. Returns false if the
+    /// stream has closed; [`Upload::finish`] then returns the reason.
     #[must_use]
     pub fn send(&self, data: Bytes) -> bool {
         self.0.blocking_send(message(upload_request::What::Data(data))).is_ok()
     }
 }
 
-fn message(what: upload_request::What) -> UploadRequest {
-    UploadRequest { what: Some(what) }
+fn message(payload: upload_request::What) -> UploadRequest {
+    UploadRequest { what: Some(payload) }
 }
 
 impl Client {
-    /// Begins to upload the files of a list.
+    /// Starts an upload by sending the encoded list of its files.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn upload(&self, list: Bytes) -> Result<Upload, ClientError> {
+    pub async fn upload(&self, file_list: Bytes) -> Result<Upload, ClientError> {
         self.attempt(|channel| {
-            let list = list.clone();
+            let file_list = file_list.clone();
             async move {
-                let (inputs, queue) = mpsc::channel(QUEUE_LEN_MAX);
+                let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
                 let mut client = CodeServiceClient::new(channel);
-                let answer = client.upload(ReceiverStream::new(queue)).await?;
-                let (head, answers, extensions) = answer.into_parts();
-                let upload = Upload::begin(inputs, answers, list).await?;
-                Ok(Response::from_parts(head, upload, extensions))
+                let response = client.upload(ReceiverStream::new(receiver)).await?;
+                let (metadata, responses, extensions) = response.into_parts();
+                let upload = Upload::begin(sender, responses, file_list).await?;
+                Ok(Response::from_parts(metadata, upload, extensions))
             }
         })
         .await
@@ -63,23 +64,24 @@ impl Client {
 
 impl Upload {
     async fn begin(
-        inputs: mpsc::Sender<UploadRequest>,
-        mut answers: Streaming<UploadResponse>,
-        list: Bytes,
+        sender: mpsc::Sender<UploadRequest>,
+        mut responses: Streaming<UploadResponse>,
+        file_list: Bytes,
     ) -> Result<Upload, Status> {
-        let pieces = (0..list.len()).step_by(LOG_READ_BYTES_MAX);
-        let piece = |at: usize| list.slice(at..list.len().min(at + LOG_READ_BYTES_MAX));
-        let pieces = pieces.map(|at| upload_request::What::List(piece(at)));
-        for what in pieces.chain([upload_request::What::ListEnd(UploadListEnd {})]) {
-            if inputs.send(message(what)).await.is_err() {
-                // The answer says why.
+        let list_chunks = (0..file_list.len()).step_by(LOG_READ_BYTES_MAX).map(|start| {
+            let end = file_list.len().min(start + LOG_READ_BYTES_MAX);
+            upload_request::What::List(file_list.slice(start..end))
+        });
+        for payload in list_chunks.chain([upload_request::What::ListEnd(UploadListEnd {})]) {
+            if sender.send(message(payload)).await.is_err() {
+                // The stream has closed. The response below has the reason.
                 break;
             }
         }
-        match answers.message().await?.and_then(|answer| answer.what) {
+        match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Missing(missing)) => {
                 let missing = missing.positions;
-                Ok(Upload { missing, inputs: UploadInputs(inputs), answers })
+                Ok(Upload { missing, inputs: UploadInputs(sender), answers: responses })
             }
             Some(upload_response::What::Stored(_)) | None => {
                 Err(Status::internal("the coordinator did not report which files to upload"))
@@ -87,20 +89,21 @@ impl Upload {
         }
     }
 
-    /// Where to send what is missing.
+    /// A handle for sending the missing file contents.
     #[must_use]
     pub fn inputs(&self) -> UploadInputs {
         self.inputs.clone()
     }
 
-    /// Ends it, once all was sent: a majority of the coordinators has it then.
+    /// Completes the upload after all contents were sent. On success, a majority of the
+    /// coordinators has stored the bundle.
     ///
     /// # Errors
-    /// Why it was not taken.
+    /// If the coordinator rejects the upload, or the connection breaks.
     pub async fn finish(self) -> Result<CodeRef, ClientError> {
-        let Upload { inputs, mut answers, .. } = self;
+        let Upload { inputs, answers: mut responses, .. } = self;
         drop(inputs);
-        match answers.message().await?.and_then(|answer| answer.what) {
+        match responses.message().await?.and_then(|response| response.what) {
             Some(upload_response::What::Stored(code)) => Ok(code),
             Some(upload_response::What::Missing(_)) | None => Err(ClientError::Incomplete("code")),
         }

@@ -1,4 +1,4 @@
-//! Errors of calls, in types that a caller can act on.
+//! The errors of calls, and the decision whether to retry a call.
 
 use tonic::{Code, Status};
 use yard_proto::convert::error::Refused;
@@ -6,14 +6,14 @@ use yard_proto::v1::ProblemList;
 use yard_runtime::identity::{IdentityError, TokenError};
 use yard_runtime::tls::{ConnectError, TlsError};
 
-/// The fact of a refusal that names the member that leads, as `host:port`. Facts travel only with
-/// refusals that have a stable code.
+/// The key in a refusal's metadata whose value is the leader's `host:port`. Only refusals with a
+/// stable error code have metadata.
 pub(crate) const LEADER: &str = "leader";
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// There is nobody to ask.
+    /// The client has no coordinator address.
     #[error("no coordinator address is configured")]
     NoAddress,
     /// An address cannot be used.
@@ -22,53 +22,55 @@ pub enum ClientError {
     /// The identity cannot be used.
     #[error("cannot use the client certificate")]
     Tls(#[from] TlsError),
-    /// No member answered.
+    /// No coordinator responded. Holds each address with its last error.
     #[error("no coordinator is reachable: {}", tried(.0))]
     Unreachable(Vec<(String, String)>),
-    /// Somebody answered who cannot prove to be of the cluster that was meant.
+    /// The server cannot prove that it belongs to the cluster that issued the token.
     #[error("this is not the cluster that issued the token: {0}")]
     Distrusted(String),
-    /// Members answered, but none could do it in time, as while there is no leader.
+    /// Coordinators responded, but none could serve the call in time, for example without a leader.
     #[error("the request timed out; last error: {0}")]
     TimedOut(String),
-    /// The caller may not do this.
+    /// The caller is not authenticated, or lacks the permission.
     #[error("{0}")]
     Denied(Refusal),
-    /// The cluster does not do this.
+    /// The cluster refused the request for another reason.
     #[error("{0}")]
     Refused(Refusal),
     /// The job file has problems.
     #[error("{message}")]
     Problems {
-        /// One line.
+        /// A one-line summary.
         message: String,
-        /// Those that the answer had room for; it counts the others.
+        /// The problems that fit into the response, and the number of the others.
         problems: ProblemList,
     },
-    /// The token cannot be read.
+    /// The token cannot be parsed, or is of the wrong kind.
     #[error("cannot use the token")]
     Token(#[from] TokenError),
-    /// What the server sent makes no identity.
+    /// A key could not be created, or the coordinator's certificate does not form a valid identity
+    /// with it.
     #[error("cannot use the certificate that the coordinator sent")]
     Identity(#[from] IdentityError),
-    /// The answer is not complete.
+    /// The response lacks the named part.
     #[error("the coordinator's response is missing the {0}")]
     Incomplete(&'static str),
 }
 
-fn tried(list: &[(String, String)]) -> String {
-    let lines: Vec<String> = list.iter().map(|(at, why)| format!("{at}: {why}")).collect();
+fn tried(last_errors: &[(String, String)]) -> String {
+    let lines: Vec<String> =
+        last_errors.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
     lines.join("; ")
 }
 
-/// A refusal, as the server gave it.
+/// A server's refusal of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// The code of gRPC.
+    /// The gRPC status code.
     pub status: Code,
-    /// The stable code, such as `Y2003`; none: the server gave none.
+    /// The stable error code, such as `Y2003`, if the server sent one.
     pub code: Option<String>,
-    /// For people.
+    /// The human-readable message.
     pub message: String,
 }
 
@@ -78,32 +80,35 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-/// What a failed try means for the next.
+/// How to continue after a failed try.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RetryDecision {
-    /// This member leads.
+    /// Retry at this address, which the server has named as the leader's.
     Ask(String),
-    /// Another member, or the same one later, may do it.
+    /// Retry at another coordinator, or later at the same one.
     Again,
-    /// Nobody will do it.
+    /// Do not retry: every coordinator would give the same result.
     Final,
 }
 
-/// Judges a failed try. Every call may be repeated: those that change something carry an id.
+/// Decides whether to retry after `status`. Every call is safe to repeat, because mutating calls
+/// carry a request id.
 pub(crate) fn judge(status: &Status) -> RetryDecision {
     let refused = Refused::read(status);
     if let Some(leader) = refused.metadata.get(LEADER) {
         return RetryDecision::Ask(leader.clone());
     }
-    // A status that tonic made of a broken connection has its error as the source.
-    let broken = std::error::Error::source(status).is_some();
+    // A status that tonic created from a connection error has that error as its source.
+    let is_connection_error = std::error::Error::source(status).is_some();
     match status.code() {
         Code::Unavailable => RetryDecision::Again,
-        Code::Unknown | Code::Internal | Code::Cancelled | Code::DeadlineExceeded if broken => {
+        Code::Unknown | Code::Internal | Code::Cancelled | Code::DeadlineExceeded
+            if is_connection_error =>
+        {
             RetryDecision::Again
         }
-        // The time for this try is over, by another clock than that of whoever waits for it: the
-        // channel and the server have it too, and which of them is first is a matter of luck.
+        // The try timed out in the channel or on the server. Both have the same timeout as the
+        // client's own timer, and any of the three may fire first.
         Code::Cancelled | Code::DeadlineExceeded if refused.reason.is_empty() => {
             RetryDecision::Again
         }
@@ -127,19 +132,20 @@ impl From<Status> for ClientError {
     }
 }
 
-/// The deepest cause of a status, which tells more than "transport error".
+/// The chain of causes of a status, which is more informative than "transport error". For a status
+/// without a cause, its message.
 pub(crate) fn cause_of(status: &Status) -> String {
-    let mut deepest: Option<&dyn std::error::Error> = std::error::Error::source(status);
-    let mut texts = Vec::new();
-    while let Some(error) = deepest {
-        texts.push(error.to_string());
-        deepest = error.source();
+    let mut cause: Option<&dyn std::error::Error> = std::error::Error::source(status);
+    let mut messages = Vec::new();
+    while let Some(error) = cause {
+        messages.push(error.to_string());
+        cause = error.source();
     }
-    // "transport error" and the like say nothing that the rest does not say better.
-    texts.retain(|text| text != "transport error" && text != "tcp connect error");
-    // A wrapper shows what is in it, and what is in it comes next.
-    texts.dedup();
-    if texts.is_empty() { status.message().to_string() } else { texts.join(": ") }
+    // These generic messages add nothing to their causes.
+    messages.retain(|message| message != "transport error" && message != "tcp connect error");
+    // A wrapper may display the same message as its source, which follows it.
+    messages.dedup();
+    if messages.is_empty() { status.message().to_string() } else { messages.join(": ") }
 }
 
 #[cfg(test)]
@@ -157,12 +163,12 @@ mod tests {
         assert_eq!(judge(&Status::unavailable("no leader")), RetryDecision::Again);
         let stale = refused(Code::Unavailable, ErrorCode::StaleLeader);
         assert_eq!(judge(&stale), RetryDecision::Again);
-        let changed = refused(Code::Aborted, ErrorCode::Changed);
-        assert_eq!(judge(&changed), RetryDecision::Final, "to be read again by whoever asked");
+        let conflict = refused(Code::Aborted, ErrorCode::Changed);
+        assert_eq!(judge(&conflict), RetryDecision::Final, "the caller must read again");
         assert_eq!(judge(&Status::internal("bug")), RetryDecision::Final);
         assert_eq!(judge(&Status::not_found("no such job")), RetryDecision::Final);
-        let broken = Status::from_error(Box::new(std::io::Error::other("reset")));
-        assert_eq!(judge(&broken), RetryDecision::Again);
+        let connection_reset = Status::from_error(Box::new(std::io::Error::other("reset")));
+        assert_eq!(judge(&connection_reset), RetryDecision::Again);
         let expired = Status::from_error(Box::new(tonic::TimeoutExpired(())));
         assert_eq!((expired.code(), judge(&expired)), (Code::Cancelled, RetryDecision::Again));
         assert_eq!(judge(&Status::deadline_exceeded("it took too long")), RetryDecision::Again);
@@ -180,11 +186,11 @@ mod tests {
         }
         let problem = Problem { code: "Y1002".into(), ..Problem::default() };
         let list = ProblemList { problems: vec![problem], left_out: 0 };
-        let bad = Refused::new(Code::InvalidArgument, ErrorCode::UnknownField, "1 problem");
-        let bad = Status::from(Refused { problems: Some(list), ..bad });
-        assert!(matches!(ClientError::from(bad), ClientError::Problems { .. }));
-        let bare = Status::invalid_argument("no");
-        match ClientError::from(bare) {
+        let invalid_job = Refused::new(Code::InvalidArgument, ErrorCode::UnknownField, "1 problem");
+        let invalid_job = Status::from(Refused { problems: Some(list), ..invalid_job });
+        assert!(matches!(ClientError::from(invalid_job), ClientError::Problems { .. }));
+        let without_code = Status::invalid_argument("no");
+        match ClientError::from(without_code) {
             ClientError::Refused(refusal) => assert_eq!(refusal.code, None),
             other => panic!("{other:?}"),
         }

@@ -1,4 +1,5 @@
-//! Sessions in a running job: a program beside its ranks, a connection to one of its ports.
+//! Streams into a running job: exec sessions, which run a program next to its ranks, and
+//! connections to its ports.
 
 use crate::{Client, ClientError};
 use bytes::Bytes;
@@ -13,89 +14,89 @@ use yard_proto::v1::{
     ForwardStart, TerminalSize, VisitGrant, exec_input, exec_output, forward_input, forward_output,
 };
 
-/// Messages that wait to be sent; what makes them waits beyond it.
+/// The capacity of the send queue. Senders wait while it is full.
 const QUEUE_LEN_MAX: usize = 8;
 
-/// A session: what is sent, and what comes. It does not outlive its connection, and is not tried
-/// again: the program would be another one.
+/// A bidirectional exec or port-forward stream. It ends with its connection and is not retried,
+/// because a retry would start another process or connection.
 #[derive(Debug)]
 pub struct Visit<In, Out> {
     inputs: Inputs<In>,
     outputs: Streaming<Out>,
 }
 
-/// Where to send. When all are gone, and the session is dropped, it ends.
+/// The sending side of a stream. The stream closes when it and all of these handles are dropped.
 ///
-/// Bytes wait for the machine to grant them, of which it is heard where the session is: so whoever
-/// sends must go on to ask [`Visit::next`].
+/// Flow control is credit-based: a write waits until the node grants enough bytes. Grants arrive on
+/// the receiving side, so the caller must keep calling [`Visit::next`] while it writes.
 #[derive(Debug)]
 pub struct Inputs<In> {
     queue: mpsc::Sender<In>,
-    /// Bytes that may be sent. Closed with the session.
+    /// One permit for each byte that may be sent. It is closed when the stream is dropped.
     granted: Arc<Semaphore>,
 }
 
-/// The session is over: nothing can be sent any more.
+/// The error for sending on an exec or port-forward stream that has closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VisitOver;
 
-/// A program beside a rank.
+/// The stream of a program that runs next to a rank.
 pub type Exec = Visit<ExecInput, ExecOutput>;
-/// A connection to a port.
+/// The stream of a forwarded connection to a port.
 pub type Forward = Visit<ForwardInput, ForwardOutput>;
 
 impl Client {
-    /// Runs a program beside a rank. What comes of it is heard from [`Visit::next`]; refusals of
-    /// the rank's machine too.
+    /// Runs a program next to a rank. [`Visit::next`] returns its output and exit status, as well
+    /// as any refusal by the rank's node.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn exec(&self, start: ExecStart) -> Result<Exec, ClientError> {
-        let first = ExecInput { what: Some(exec_input::What::Start(start)) };
+        let start_message = ExecInput { what: Some(exec_input::What::Start(start)) };
         self.attempt(|channel| {
-            let (inputs, queue) = opened(first.clone());
+            let (sender, receiver) = opened(start_message.clone());
             async move {
                 let mut client = InteractiveServiceClient::new(channel);
-                let answer = client.exec(ReceiverStream::new(queue)).await?;
-                Ok(answer.map(|outputs| Visit::new(inputs, outputs)))
+                let response = client.exec(ReceiverStream::new(receiver)).await?;
+                Ok(response.map(|outputs| Visit::new(sender, outputs)))
             }
         })
         .await
     }
 
-    /// Connects to a port of a rank's machine. See [`Client::exec`].
+    /// Connects to a port on a rank's node. See [`Client::exec`].
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn forward(&self, start: ForwardStart) -> Result<Forward, ClientError> {
-        let first = ForwardInput { what: Some(forward_input::What::Start(start)) };
+        let start_message = ForwardInput { what: Some(forward_input::What::Start(start)) };
         self.attempt(|channel| {
-            let (inputs, queue) = opened(first.clone());
+            let (sender, receiver) = opened(start_message.clone());
             async move {
                 let mut client = InteractiveServiceClient::new(channel);
-                let answer = client.forward(ReceiverStream::new(queue)).await?;
-                Ok(answer.map(|outputs| Visit::new(inputs, outputs)))
+                let response = client.forward(ReceiverStream::new(receiver)).await?;
+                Ok(response.map(|outputs| Visit::new(sender, outputs)))
             }
         })
         .await
     }
 }
 
-/// A queue that begins with this.
-fn opened<T>(first: T) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
-    let (inputs, queue) = mpsc::channel(QUEUE_LEN_MAX);
-    // It is empty, and its other end is here.
-    let _ = inputs.try_send(first);
-    (inputs, queue)
+/// Creates a send queue that already holds `first_message`.
+fn opened<T>(first_message: T) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
+    let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
+    // This cannot fail: the queue is empty, and its receiver is alive.
+    let _ = sender.try_send(first_message);
+    (sender, receiver)
 }
 
 impl<In, Out> Visit<In, Out> {
     fn new(queue: mpsc::Sender<In>, outputs: Streaming<Out>) -> Visit<In, Out> {
-        let granted = Arc::new(Semaphore::new(0));
-        Visit { inputs: Inputs { queue, granted }, outputs }
+        let send_credit = Arc::new(Semaphore::new(0));
+        Visit { inputs: Inputs { queue, granted: send_credit }, outputs }
     }
 
-    /// Where to send.
+    /// A handle for sending on this stream.
     #[must_use]
     pub fn inputs(&self) -> Inputs<In> {
         self.inputs.clone()
@@ -115,38 +116,41 @@ impl<In> Clone for Inputs<In> {
 }
 
 impl<In> Inputs<In> {
-    /// So many more bytes may be sent; never more than a window, whatever a machine says.
+    /// Adds a grant to the send credit. The credit never exceeds one window, whatever the node
+    /// sends.
     fn grant(&self, grant: VisitGrant) {
-        let room = EXEC_WINDOW_BYTES.saturating_sub(self.granted.available_permits());
-        self.granted.add_permits(usize::try_from(grant.bytes).unwrap_or(room).min(room));
+        let grant_bytes_max = EXEC_WINDOW_BYTES.saturating_sub(self.granted.available_permits());
+        self.granted.add_permits(
+            usize::try_from(grant.bytes).unwrap_or(grant_bytes_max).min(grant_bytes_max),
+        );
     }
 
-    async fn send(&self, what: In) -> Result<(), VisitOver> {
-        self.queue.send(what).await.map_err(|_| VisitOver)
+    async fn send(&self, message: In) -> Result<(), VisitOver> {
+        self.queue.send(message).await.map_err(|_| VisitOver)
     }
 
-    async fn send_bytes(&self, bytes: Bytes, wrap: fn(Bytes) -> In) -> Result<(), VisitOver> {
-        let mut rest = bytes;
-        while !rest.is_empty() {
-            let part = rest.split_to(rest.len().min(EXEC_CHUNK_BYTES_MAX));
-            self.granted.acquire_many(part.len() as u32).await.map_err(|_| VisitOver)?.forget();
-            self.send(wrap(part)).await?;
+    async fn send_bytes(&self, bytes: Bytes, to_message: fn(Bytes) -> In) -> Result<(), VisitOver> {
+        let mut remaining = bytes;
+        while !remaining.is_empty() {
+            let chunk = remaining.split_to(remaining.len().min(EXEC_CHUNK_BYTES_MAX));
+            self.granted.acquire_many(chunk.len() as u32).await.map_err(|_| VisitOver)?.forget();
+            self.send(to_message(chunk)).await?;
         }
         Ok(())
     }
 }
 
 impl Inputs<ExecInput> {
-    /// Types this, once it was granted.
+    /// Writes to the program's standard input. Waits for send credit.
     ///
     /// # Errors
-    /// If the session is over.
+    /// If the stream has closed.
     pub async fn write(&self, bytes: Bytes) -> Result<(), VisitOver> {
-        let wrap = |bytes| ExecInput { what: Some(exec_input::What::Stdin(bytes)) };
-        self.send_bytes(bytes, wrap).await
+        let to_message = |bytes| ExecInput { what: Some(exec_input::What::Stdin(bytes)) };
+        self.send_bytes(bytes, to_message).await
     }
 
-    /// Nothing more is typed.
+    /// Closes the program's standard input.
     ///
     /// # Errors
     /// See [`Inputs::write`].
@@ -154,7 +158,7 @@ impl Inputs<ExecInput> {
         self.send(ExecInput { what: Some(exec_input::What::End(ExecInputEnd {})) }).await
     }
 
-    /// The terminal has another size.
+    /// Resizes the program's terminal.
     ///
     /// # Errors
     /// See [`Inputs::write`].
@@ -164,16 +168,16 @@ impl Inputs<ExecInput> {
 }
 
 impl Inputs<ForwardInput> {
-    /// Sends this, once it was granted.
+    /// Writes to the connection. Waits for send credit.
     ///
     /// # Errors
-    /// If the session is over.
+    /// If the stream has closed.
     pub async fn write(&self, bytes: Bytes) -> Result<(), VisitOver> {
-        let wrap = |bytes| ForwardInput { what: Some(forward_input::What::Data(bytes)) };
-        self.send_bytes(bytes, wrap).await
+        let to_message = |bytes| ForwardInput { what: Some(forward_input::What::Data(bytes)) };
+        self.send_bytes(bytes, to_message).await
     }
 
-    /// Nothing more is sent.
+    /// Closes the sending direction of the connection.
     ///
     /// # Errors
     /// See [`Inputs::write`].
@@ -183,18 +187,19 @@ impl Inputs<ForwardInput> {
 }
 
 impl Exec {
-    /// What comes next, but for grants; `None`: that was all. May be dropped and called again.
+    /// The next message, or `None` at the end of the stream. Grants are handled internally. This
+    /// method is cancel safe.
     ///
     /// # Errors
-    /// If it was refused, or the connection broke.
+    /// If the request was refused, or the connection broke.
     pub async fn next(&mut self) -> Result<Option<exec_output::What>, ClientError> {
         loop {
             match self.outputs.message().await? {
                 Some(ExecOutput { what: Some(exec_output::What::Grant(grant)) }) => {
                     self.inputs.grant(grant);
                 }
-                Some(ExecOutput { what: Some(what) }) => return Ok(Some(what)),
-                // Something of a newer version.
+                Some(ExecOutput { what: Some(payload) }) => return Ok(Some(payload)),
+                // A message type that this version does not know.
                 Some(ExecOutput { what: None }) => {}
                 None => return Ok(None),
             }
@@ -206,15 +211,15 @@ impl Forward {
     /// See [`Exec::next`].
     ///
     /// # Errors
-    /// If it was refused, or the connection broke.
+    /// If the request was refused, or the connection broke.
     pub async fn next(&mut self) -> Result<Option<forward_output::What>, ClientError> {
         loop {
             match self.outputs.message().await? {
                 Some(ForwardOutput { what: Some(forward_output::What::Grant(grant)) }) => {
                     self.inputs.grant(grant);
                 }
-                Some(ForwardOutput { what: Some(what) }) => return Ok(Some(what)),
-                // Something of a newer version.
+                Some(ForwardOutput { what: Some(payload) }) => return Ok(Some(payload)),
+                // A message type that this version does not know.
                 Some(ForwardOutput { what: None }) => {}
                 None => return Ok(None),
             }

@@ -1,4 +1,4 @@
-//! A file of a job: bytes that go on where they broke.
+//! Reads a file of a job or a volume as a stream that resumes at its offset after a failure.
 
 use crate::error::{RetryDecision, judge};
 use crate::reopen::Reopen;
@@ -11,9 +11,11 @@ use yard_proto::v1::{ReadFileRequest, ReadFileResponse};
 #[derive(Debug)]
 pub struct FileBytes {
     client: Client,
+    /// The request for the remaining bytes. Its `offset` and `len` advance with each chunk.
     request: ReadFileRequest,
     stream: Option<Streaming<ReadFileResponse>>,
-    /// Whether anything came: the first piece may be empty, and tells the size.
+    /// Whether a chunk was returned. The first is returned even if empty, since it has the file
+    /// size.
     begun: bool,
     ended: bool,
     reopen: Reopen,
@@ -21,22 +23,29 @@ pub struct FileBytes {
 
 impl FileBytes {
     pub(crate) fn new(client: Client, request: ReadFileRequest) -> FileBytes {
-        let reopen = Reopen::new(client.on_wait());
-        FileBytes { client, request, reopen, stream: None, begun: false, ended: false }
+        let reopen_pacer = Reopen::new(client.on_wait());
+        FileBytes {
+            client,
+            request,
+            reopen: reopen_pacer,
+            stream: None,
+            begun: false,
+            ended: false,
+        }
     }
 
-    /// Reports to this function, instead of the client's `on_wait`, why no data arrives: for
-    /// example, because the user has too many requests open on the node.
+    /// Sets the callback that receives the reason when no data arrives, instead of the client's
+    /// `on_wait`. For example, the user may have too many requests open on the node.
     #[must_use]
-    pub fn on_wait(mut self, report: fn(&str)) -> FileBytes {
-        self.reopen.on_wait = report;
+    pub fn on_wait(mut self, callback: fn(&str)) -> FileBytes {
+        self.reopen.on_wait = callback;
         self
     }
 
-    /// The next bytes; `None`: that was all. May be dropped and called again.
+    /// The next chunk, or `None` at the end of the file. This method is cancel safe.
     ///
     /// # Errors
-    /// If they are refused, or no member is reachable for longer than the client's patience.
+    /// If the read is refused, or no coordinator is reachable within the client's retry timeout.
     pub async fn next(&mut self) -> Result<Option<ReadFileResponse>, ClientError> {
         while !self.ended {
             if self.stream.is_none() {
@@ -45,13 +54,15 @@ impl FileBytes {
             }
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
-                Ok(Some(piece)) if self.is_next(&piece) => {
-                    if self.take(&piece) {
+                Ok(Some(chunk)) if self.is_next(&chunk) => {
+                    self.take(&chunk);
+                    let is_first_chunk = !std::mem::replace(&mut self.begun, true);
+                    if is_first_chunk || !chunk.data.is_empty() {
                         self.reopen.succeeded();
-                        return Ok(Some(piece));
+                        return Ok(Some(chunk));
                     }
                 }
-                // Not what was asked for: asked again.
+                // The chunk has an unexpected offset, so reopen the stream.
                 Ok(Some(_)) => self.stream = None,
                 Ok(None) => self.ended = true,
                 Err(status) if judge(&status) == RetryDecision::Final => return Err(status.into()),
@@ -64,21 +75,20 @@ impl FileBytes {
         Ok(None)
     }
 
-    /// Whether a piece is what comes next: of a file that is followed, also its new beginning.
-    fn is_next(&self, piece: &ReadFileResponse) -> bool {
-        piece.offset == self.request.offset || (self.request.follow && piece.offset == 0)
+    /// Whether a chunk is at the expected offset. A followed file may also restart at offset 0.
+    fn is_next(&self, chunk: &ReadFileResponse) -> bool {
+        chunk.offset == self.request.offset || (self.request.follow && chunk.offset == 0)
     }
 
-    /// Remembers how far it came; whether there is something to tell.
-    fn take(&mut self, piece: &ReadFileResponse) -> bool {
-        let len = piece.data.len() as u64;
-        self.request.offset = piece.offset + len;
+    /// Advances the request past `chunk`.
+    fn take(&mut self, chunk: &ReadFileResponse) {
+        let len = chunk.data.len() as u64;
+        self.request.offset = chunk.offset + len;
         if self.request.len > 0 {
             self.request.len = self.request.len.saturating_sub(len);
-            // 0 would ask for all of it.
+            // Stop here, because a request with `len` 0 would read the rest of the file.
             self.ended |= self.request.len == 0;
         }
-        !std::mem::replace(&mut self.begun, true) || len > 0
     }
 
     async fn open(&self) -> Result<Streaming<ReadFileResponse>, ClientError> {

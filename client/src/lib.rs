@@ -1,16 +1,15 @@
-//! Client library: finds the leader, retries with the same request id, follows streams.
+//! The gRPC client library: finds the leader, retries calls, and resumes broken streams.
 //!
-//! - [`Client`] has a method for each call that `yard` makes. A call is tried on one member after
-//!   another, and follows hints to the leader, until it is answered or its patience is over.
-//!   Calls that change something carry a request id, made once for all tries: a request takes
-//!   effect once.
-//! - [`Watch`], [`Logs`] and [`FileBytes`] are streams that go on where they broke, without a gap
-//!   and without anything twice.
-//! - [`Exec`] and [`Forward`] are sessions in a running job. They end when they break.
-//! - [`Upload`] brings the files of a job to the cluster, [`FileWriter`] some to a job that runs,
+//! - [`Client`] has a method for each call that `yard` makes. A call tries one coordinator after
+//!   another, and follows hints to the leader, until it gets a result or its retry timeout expires.
+//!   All tries of a mutating call carry the same request id, so it takes effect at most once.
+//! - [`Watch`], [`Logs`] and [`FileBytes`] are streams that resume after a failure, without gaps or
+//!   duplicates.
+//! - [`Exec`] and [`Forward`] are streams into a running job. They do not resume.
+//! - [`Upload`] uploads a job's code to the cluster. [`FileWriter`] writes files to a running job
 //!   or to a volume.
-//! - [`login()`] turns a login token into an identity. The server is checked first.
-//! - [`ClientError`] says in types what a caller can act on.
+//! - [`login()`] exchanges a login token for an identity, after it has authenticated the server.
+//! - [`ClientError`] has a variant for each kind of failure that a caller can handle.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
@@ -28,13 +27,13 @@ mod watch;
 mod write;
 
 pub use client::{Client, Options, Roster};
-/// The code of what does not exist, or not for this caller.
+/// The gRPC code for an object that does not exist, or that the caller may not see.
 pub const NOT_FOUND: tonic::Code = tonic::Code::NotFound;
-/// The code of what is refused since the caller's own certificate does not count.
+/// The gRPC code for a caller whose certificate is not accepted.
 pub const UNAUTHENTICATED: tonic::Code = tonic::Code::Unauthenticated;
-/// The code of a request with an invalid field.
+/// The gRPC code for a request with an invalid field.
 pub const INVALID_ARGUMENT: tonic::Code = tonic::Code::InvalidArgument;
-/// The code of a call that the coordinator's version does not have.
+/// The gRPC code for a call that the coordinator's version does not have.
 pub const UNIMPLEMENTED: tonic::Code = tonic::Code::Unimplemented;
 pub use code::{Upload, UploadInputs};
 pub use error::{ClientError, Refusal};
@@ -49,9 +48,10 @@ use std::time::UNIX_EPOCH;
 use yard_common::id::RequestId;
 
 /// A new request id: 48 bits of Unix time in milliseconds, and 80 random bits. As with UUIDv7,
-/// concurrent requests then share a page of the coordinator's index, which it copies on write.
+/// concurrent requests get nearby ids. They thus share a page of the coordinator's copy-on-write
+/// request index, so that fewer pages are copied.
 #[must_use]
 pub fn new_request_id() -> RequestId {
-    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-    RequestId::from_u128(now_ms << 80 | rand::random::<u128>() >> 48)
+    let now_wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    RequestId::from_u128(now_wall_ms << 80 | rand::random::<u128>() >> 48)
 }

@@ -1,4 +1,4 @@
-//! The first certificate of a user, for a token.
+//! Exchanges a login token for a user's first certificate.
 
 use crate::{ClientError, new_request_id};
 use std::time::Duration;
@@ -9,23 +9,25 @@ use yard_proto::v1::{LoginRequest, Secret};
 use yard_runtime::identity::{Identity, KeyRequest, PrincipalKind, Token, TokenKind};
 use yard_runtime::tls::{self, ClientTls, ConnectError, Expect};
 
-/// How long the server may take.
+/// How long the server may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who logged in.
+/// The result of a successful login.
 #[derive(Debug)]
 pub struct LoggedIn {
-    /// Key, certificate, and the CAs of the cluster.
+    /// The new key and certificate, and the cluster's CAs.
     pub identity: Identity,
     /// The user's name.
     pub name: String,
 }
 
-/// Logs in at `address` with a login token. The key is made here and stays here. The server must
-/// show the CAs that the token names, in the handshake: the secret is sent after that or never.
+/// Logs in at `address` with a login token. The private key is generated locally and never sent.
+/// The token's secret is sent only after the TLS handshake has shown that the server's CAs match
+/// the token's fingerprint.
 ///
 /// # Errors
-/// If the token is no login token, the server is another one, or refuses.
+/// If the token is not a login token, or the server is unreachable, belongs to another cluster, or
+/// refuses the token.
 pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> {
     let token = Token::parse_for(TokenKind::Login, token)?;
     let tls = ClientTls::pinned(token.fingerprint);
@@ -39,7 +41,7 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
         csr_der: key.der().to_vec().into(),
     });
     request.set_timeout(TIMEOUT);
-    let failed = |status: Status| match std::error::Error::source(&status) {
+    let to_client_error = |status: Status| match std::error::Error::source(&status) {
         Some(_) => {
             let cause = crate::error::cause_of(&status);
             if is_distrust(&status) {
@@ -50,11 +52,11 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
         }
         None => status.into(),
     };
-    let answer = client.login(request).await.map_err(failed)?.into_inner();
-    let leaf = answer.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
-    // The CAs of the handshake, whose fingerprint was checked; not whatever the answer says.
+    let response = client.login(request).await.map_err(to_client_error)?.into_inner();
+    let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
+    // Trust the CAs from the handshake, whose fingerprint was checked, not those in the response.
     let trust = tls.learned().ok_or(ClientError::Incomplete("CAs"))?;
-    Ok(LoggedIn { identity: key.complete(leaf, trust)?, name: answer.name })
+    Ok(LoggedIn { identity: key.complete(leaf, trust)?, name: response.name })
 }
 
 /// Logs in at the first of these coordinators that is available.
@@ -62,22 +64,23 @@ pub async fn login(address: &str, token: &str) -> Result<LoggedIn, ClientError> 
 /// # Errors
 /// As [`login`].
 pub async fn login_at_any(addresses: &[String], token: &str) -> Result<LoggedIn, ClientError> {
-    let mut last = Err(ClientError::NoAddress);
+    let mut last_result = Err(ClientError::NoAddress);
     for address in addresses {
-        last = login(address, token).await;
-        match &last {
+        last_result = login(address, token).await;
+        match &last_result {
             Err(ClientError::Unreachable(_) | ClientError::TimedOut(_)) => {}
-            Err(ClientError::Refused(it)) if it.status == tonic::Code::Unavailable => {}
+            Err(ClientError::Refused(refusal)) if refusal.status == tonic::Code::Unavailable => {}
             _ => break,
         }
     }
-    last
+    last_result
 }
 
-/// Whether somebody answered who is not of the token's cluster, or cannot prove it.
+/// Whether the call failed because the server could not prove that it is a coordinator of the
+/// token's cluster.
 fn is_distrust(status: &Status) -> bool {
-    let first = std::error::Error::source(status);
-    let mut causes = std::iter::successors(first, |error| error.source());
+    let first_cause = std::error::Error::source(status);
+    let mut causes = std::iter::successors(first_cause, |error| error.source());
     causes.any(|error| {
         let error = error.downcast_ref::<ConnectError>();
         matches!(error, Some(ConnectError::Distrusted(..) | ConnectError::OtherPeer { .. }))

@@ -1,4 +1,4 @@
-//! Output of ranks: streams of bytes with offsets that go on where they broke.
+//! Reads the logs of an attempt's ranks. After a failure, each rank's stream resumes at its offset.
 
 use crate::error::{RetryDecision, judge};
 use crate::reopen::Reopen;
@@ -10,16 +10,16 @@ use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::logs_response::What;
 use yard_proto::v1::{LogChunk, LogEnd, LogGap, LogHead, LogPosition, LogsRequest, LogsResponse};
 
-/// What the logs of an attempt yield.
+/// One item of an attempt's logs.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogItem {
-    /// Which attempt this is; first of all, and once.
+    /// Identifies the attempt. It is the first item, and occurs only once.
     Head(LogHead),
-    /// Bytes, in order within a rank's stream, none twice.
+    /// Log bytes. Within one stream of a rank, they arrive in order and without duplicates.
     Chunk(LogChunk),
-    /// Bytes that are not there any more.
+    /// A range of bytes that is not available.
     Gap(LogGap),
-    /// The end of one rank's stream, for now or for good.
+    /// The current or final end of one stream of a rank.
     End(LogEnd),
 }
 
@@ -36,36 +36,36 @@ pub struct Logs {
 
 impl Logs {
     pub(crate) fn new(client: Client, request: LogsRequest) -> Logs {
-        let reopen = Reopen::new(client.on_wait());
+        let reopen_pacer = Reopen::new(client.on_wait());
         Logs {
             client,
             request,
-            reopen,
+            reopen: reopen_pacer,
             resume_point: ResumePoint::default(),
             stream: None,
             ended: false,
         }
     }
 
-    /// Reports to this function, instead of the client's `on_wait`, why no data arrives: for
-    /// example, because the user has too many requests open on the node.
+    /// Sets the callback that receives the reason when no data arrives, instead of the client's
+    /// `on_wait`. For example, the user may have too many requests open on the node.
     #[must_use]
-    pub fn on_wait(mut self, report: fn(&str)) -> Logs {
-        self.reopen.on_wait = report;
+    pub fn on_wait(mut self, callback: fn(&str)) -> Logs {
+        self.reopen.on_wait = callback;
         self
     }
 
-    /// Fails as soon as each coordinator has been asked once.
+    /// Disables the retry timeout: opening the stream fails once each coordinator has been tried.
     #[must_use]
     pub fn without_retries(mut self) -> Logs {
         self.client.patience = Duration::ZERO;
         self
     }
 
-    /// The next item; `None`: that was all. May be dropped and called again.
+    /// The next item, or `None` at the end of the logs. This method is cancel safe.
     ///
     /// # Errors
-    /// If they are refused, or no member is reachable for longer than the client's patience.
+    /// If the read is refused, or no coordinator is reachable within the client's retry timeout.
     pub async fn next(&mut self) -> Result<Option<LogItem>, ClientError> {
         while !self.ended {
             if self.stream.is_none() {
@@ -74,11 +74,11 @@ impl Logs {
             }
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
-                Ok(Some(LogsResponse { what: Some(what) })) => {
-                    if !matches!(what, What::Head(_)) {
+                Ok(Some(LogsResponse { what: Some(payload) })) => {
+                    if !matches!(payload, What::Head(_)) {
                         self.reopen.succeeded();
                     }
-                    if let Some(item) = self.resume_point.take(what) {
+                    if let Some(item) = self.resume_point.take(payload) {
                         return Ok(Some(item));
                     }
                 }
@@ -104,28 +104,28 @@ impl Logs {
     }
 }
 
-/// How far each stream is.
+/// The position that each log stream has reached.
 #[derive(Debug, Default)]
 struct ResumePoint {
-    /// The attempt that was begun with: a later one has other streams.
+    /// Identifies the attempt being read. A reopened stream must not switch to a later attempt.
     head: Option<LogHead>,
-    /// The next byte of each rank's stream.
+    /// The offset of the next byte, by rank and stream (stdout or stderr).
     next: BTreeMap<(u32, i32), u64>,
 }
 
 impl ResumePoint {
-    /// The request with which the streams go on.
+    /// The request that resumes each stream at its position.
     fn resume(&self, request: &LogsRequest) -> LogsRequest {
         let mut request = request.clone();
         if let Some(head) = &self.head {
             request.attempt = head.attempt;
         }
-        let given = std::mem::take(&mut request.positions);
-        let newer =
+        let initial_positions = std::mem::take(&mut request.positions);
+        let is_unread =
             |position: &LogPosition| !self.next.contains_key(&(position.rank, position.stream));
-        request.positions.extend(given.into_iter().filter(newer));
-        let known = self.next.iter();
-        request.positions.extend(known.map(|(&(rank, stream), &offset)| LogPosition {
+        request.positions.extend(initial_positions.into_iter().filter(is_unread));
+        let next_offsets = self.next.iter();
+        request.positions.extend(next_offsets.map(|(&(rank, stream), &offset)| LogPosition {
             rank,
             stream,
             offset,
@@ -133,37 +133,40 @@ impl ResumePoint {
         request
     }
 
-    /// Takes a message, without what was seen before; `None`: all of it was.
-    fn take(&mut self, what: What) -> Option<LogItem> {
-        match what {
+    /// Advances the position past a message, and returns its part that is new, if any.
+    fn take(&mut self, payload: What) -> Option<LogItem> {
+        match payload {
             What::Head(head) => {
-                let first = self.head.is_none();
+                let is_first = self.head.is_none();
                 self.head = Some(head);
-                first.then_some(LogItem::Head(head))
+                is_first.then_some(LogItem::Head(head))
             }
             What::Chunk(mut chunk) => {
-                let next = self.next.entry((chunk.rank, chunk.stream)).or_insert(chunk.offset);
-                let seen = next.saturating_sub(chunk.offset);
-                let seen = usize::try_from(seen).unwrap_or(usize::MAX).min(chunk.data.len());
-                chunk.data = chunk.data.slice(seen..);
-                chunk.offset += seen as u64;
+                let next_offset =
+                    self.next.entry((chunk.rank, chunk.stream)).or_insert(chunk.offset);
+                let duplicate_bytes = next_offset.saturating_sub(chunk.offset);
+                let duplicate_bytes =
+                    usize::try_from(duplicate_bytes).unwrap_or(usize::MAX).min(chunk.data.len());
+                chunk.data = chunk.data.slice(duplicate_bytes..);
+                chunk.offset += duplicate_bytes as u64;
                 if chunk.data.is_empty() {
                     return None;
                 }
-                *next = chunk.offset + chunk.data.len() as u64;
+                *next_offset = chunk.offset + chunk.data.len() as u64;
                 Some(LogItem::Chunk(chunk))
             }
             What::Gap(gap) => {
-                // Of how much nothing is known: it tells why no more comes at present.
+                // A gap of unknown length has no range to skip. It only explains why no data
+                // arrives.
                 if gap.len == 0 {
                     return Some(LogItem::Gap(gap));
                 }
                 let end = gap.offset.saturating_add(gap.len);
-                let next = self.next.entry((gap.rank, gap.stream)).or_insert(gap.offset);
-                if end <= *next {
+                let next_offset = self.next.entry((gap.rank, gap.stream)).or_insert(gap.offset);
+                if end <= *next_offset {
                     return None;
                 }
-                *next = end;
+                *next_offset = end;
                 Some(LogItem::Gap(gap))
             }
             What::End(end) => Some(LogItem::End(end)),
@@ -175,8 +178,8 @@ impl ResumePoint {
 mod tests {
     use super::*;
 
-    fn chunk(rank: u32, offset: u64, text: &str) -> What {
-        let data = text.to_string().into();
+    fn chunk(rank: u32, offset: u64, content: &str) -> What {
+        let data = content.to_string().into();
         What::Chunk(LogChunk { rank, stream: 1, offset, data, written_wall_ms: 0 })
     }
 
@@ -209,15 +212,18 @@ mod tests {
         let gap = LogGap { rank: 1, stream: 1, offset: 0, len: 90, reason: "rotated".into() };
         assert!(resume_point.take(What::Gap(gap.clone())).is_some());
         assert!(resume_point.take(What::Gap(gap.clone())).is_none());
-        let away = LogGap { len: 0, reason: "the node is away".into(), ..gap };
-        assert!(resume_point.take(What::Gap(away)).is_some(), "it says why nothing comes");
+        let gap_of_unknown_length = LogGap { len: 0, reason: "the node is away".into(), ..gap };
+        assert!(
+            resume_point.take(What::Gap(gap_of_unknown_length)).is_some(),
+            "the gap explains the missing data"
+        );
         let position = |rank, offset| LogPosition { rank, stream: 1, offset };
-        let asked = LogsRequest {
+        let initial_request = LogsRequest {
             job_id: 8,
             positions: vec![position(0, 1), position(2, 7)],
             ..LogsRequest::default()
         };
-        let resumed = resume_point.resume(&asked);
+        let resumed = resume_point.resume(&initial_request);
         assert_eq!((resumed.job_id, resumed.attempt), (8, 3));
         assert_eq!(resumed.positions, [position(2, 7), position(0, 3), position(1, 90)]);
     }

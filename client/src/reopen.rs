@@ -1,20 +1,21 @@
-//! Paces the reopening of a stream that the server accepts, and then ends without data. It does so
-//! while a limit of the node is reached.
+//! Paces the reopening of a stream that the server accepts and then closes without data, as it does
+//! while a node's request limit is reached.
 
 use crate::error::cause_of;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-/// The pause after each failure but the first.
+/// The delay after each consecutive failure except the first.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The failures of a stream since it last delivered data.
+/// Counts the failures of a stream since it last delivered data, and delays its reopening.
 #[derive(Debug)]
 pub(crate) struct Reopen {
-    /// Receives the reason, once for each series of failures.
+    /// Receives the reason at the third consecutive failure.
     pub(crate) on_wait: fn(&str),
     failures: u32,
+    /// The earliest time at which the stream may be reopened, if there is a delay.
     at: Option<Instant>,
 }
 
@@ -39,8 +40,8 @@ impl Reopen {
 
     /// Waits until the stream may be opened again.
     pub(crate) async fn wait(&self) {
-        if let Some(at) = self.at {
-            sleep_until(at).await;
+        if let Some(reopen_at) = self.at {
+            sleep_until(reopen_at).await;
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Routing of calls: which member is asked next. No I/O: members, hints and failures in, an address
-//! out.
+//! Chooses the coordinator for the next try of a call, from the known addresses, leader hints and
+//! failures. This module does no I/O.
 
 use std::collections::BTreeMap;
 use yard_common::limits::VOTERS_MAX;
 
-/// Addresses that are remembered: those that were given, and those that hints named.
+/// The maximum number of known addresses, including those from leader hints.
 const ADDRESSES_MAX: usize = 4 * VOTERS_MAX;
 
-/// The members of a coordinator, and which of them to ask.
+/// The known coordinator addresses, and the one to try next.
 #[derive(Clone, Debug)]
 pub(crate) struct Route {
     addresses: Vec<String>,
@@ -15,51 +15,53 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// These members; the first is asked first. Each counts once: a call is retried until it has
-    /// tried as many different addresses as the route has.
+    /// A route that starts at the first of `addresses`. Duplicates are dropped, because a call is
+    /// retried until it has tried as many distinct addresses as the route has.
     pub(crate) fn new(addresses: &[String]) -> Route {
         let mut route = Route { addresses: Vec::new(), at: 0 };
         route.learn(addresses);
         route
     }
 
-    /// The member to ask.
+    /// The address to try.
     pub(crate) fn current(&self) -> Option<&str> {
         self.addresses.get(self.at).map(String::as_str)
     }
 
-    /// How many are known.
+    /// The number of known addresses.
     pub(crate) fn len(&self) -> usize {
         self.addresses.len()
     }
 
-    /// The member at `failed` did not do it: the next one. Does nothing if somebody else has
-    /// moved on already.
-    pub(crate) fn leave(&mut self, failed: &str) {
-        if self.current() == Some(failed) {
+    /// Moves to the next address after a failure of `failed_address`. Does nothing if a concurrent
+    /// call has already moved away from it.
+    pub(crate) fn leave(&mut self, failed_address: &str) {
+        if self.current() == Some(failed_address) {
             self.at = (self.at + 1) % self.addresses.len();
         }
     }
 
-    /// These are the members now. What else was known is asked after them: an address that users
-    /// were given may lead to a member that is known by another one.
-    pub(crate) fn learn(&mut self, members: &[String]) {
+    /// Puts the cluster's current coordinators first, and keeps the current address selected. The
+    /// other known addresses follow, since a user may reach a coordinator only through an address
+    /// that the cluster does not list.
+    pub(crate) fn learn(&mut self, coordinators: &[String]) {
         let current = self.current().map(str::to_string);
-        let known = std::mem::take(&mut self.addresses);
-        let mut all: Vec<String> = Vec::new();
-        for address in members.iter().cloned().chain(known) {
-            if all.len() < ADDRESSES_MAX && !all.contains(&address) {
-                all.push(address);
+        let previous = std::mem::take(&mut self.addresses);
+        let mut merged: Vec<String> = Vec::new();
+        for address in coordinators.iter().cloned().chain(previous) {
+            if merged.len() < ADDRESSES_MAX && !merged.contains(&address) {
+                merged.push(address);
             }
         }
-        self.at = all.iter().position(|known| Some(known) == current.as_ref()).unwrap_or(0);
-        self.addresses = all;
+        self.at = merged.iter().position(|address| Some(address) == current.as_ref()).unwrap_or(0);
+        self.addresses = merged;
     }
 
-    /// This member leads.
+    /// Makes the leader's `address` the current one. An unknown address is added, unless the route
+    /// is full.
     pub(crate) fn prefer(&mut self, address: &str) {
-        match self.addresses.iter().position(|known| known == address) {
-            Some(at) => self.at = at,
+        match self.addresses.iter().position(|known_address| known_address == address) {
+            Some(index) => self.at = index,
             None if self.addresses.len() < ADDRESSES_MAX => {
                 self.addresses.push(address.to_string());
                 self.at = self.addresses.len() - 1;
@@ -69,47 +71,55 @@ impl Route {
     }
 }
 
-/// The tries of one call.
+/// The results of the tries of one call.
 #[derive(Debug, Default)]
 pub(crate) struct RetryState {
-    /// Hints followed since the last wait: two members that name each other must not spin.
+    /// The number of leader hints since the last backoff. It is limited, so that two coordinators
+    /// that name each other do not cause a busy loop.
     hints: usize,
-    /// Members that failed since the last wait.
+    /// The number of failed tries since the last backoff.
     failed: usize,
-    /// Whether any of them answered at all.
+    /// Whether any coordinator has responded, even with an error.
     answered: bool,
-    /// What became of the last try of each.
+    /// The last error of each address that was tried.
     last: BTreeMap<String, String>,
 }
 
-/// What to do after a failed try.
+/// When to make the next try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Ask the next member at once.
+    /// Try the next coordinator immediately.
     Now,
-    /// Wait first.
+    /// Back off first.
     Wait,
 }
 
 impl RetryState {
-    /// A hint was given.
-    pub(crate) fn hinted(&mut self, at: &str) -> Next {
+    /// Records that the coordinator at `address` responded with a leader hint.
+    pub(crate) fn hinted(&mut self, address: &str) -> Next {
         self.answered = true;
-        self.last.insert(at.to_string(), "not the leader".into());
+        self.last.insert(address.to_string(), "not the leader".into());
         self.hints += 1;
         self.next(self.hints > VOTERS_MAX)
     }
 
-    /// A try failed.
-    pub(crate) fn failed(&mut self, at: &str, why: String, answered: bool, members: usize) -> Next {
-        self.answered |= answered;
-        self.last.insert(at.to_string(), why);
+    /// Records a failed try. A backoff is due after as many failures as there are coordinators.
+    pub(crate) fn failed(
+        &mut self,
+        address: &str,
+        reason: String,
+        did_respond: bool,
+        coordinator_count: usize,
+    ) -> Next {
+        self.answered |= did_respond;
+        self.last.insert(address.to_string(), reason);
         self.failed += 1;
-        self.next(self.failed >= members)
+        self.next(self.failed >= coordinator_count)
     }
 
-    fn next(&mut self, wait: bool) -> Next {
-        if wait {
+    /// Resets the counters if a backoff is due.
+    fn next(&mut self, should_back_off: bool) -> Next {
+        if should_back_off {
             self.hints = 0;
             self.failed = 0;
             return Next::Wait;
@@ -117,17 +127,17 @@ impl RetryState {
         Next::Now
     }
 
-    /// How many members were tried.
+    /// The number of distinct addresses that were tried.
     pub(crate) fn members(&self) -> usize {
         self.last.len()
     }
 
-    /// Whether any member answered.
+    /// Whether any coordinator has responded, even with an error.
     pub(crate) fn answered(&self) -> bool {
         self.answered
     }
 
-    /// Members and what became of their last tries.
+    /// Each address that was tried with its last error, sorted by address.
     pub(crate) fn into_list(self) -> Vec<(String, String)> {
         self.last.into_iter().collect()
     }
@@ -150,13 +160,13 @@ mod tests {
     #[test]
     fn members_take_turns() {
         let mut route = route();
-        let mut seen = Vec::new();
+        let mut tried_addresses = Vec::new();
         for _ in 0..4 {
-            let now = route.current().unwrap().to_string();
-            route.leave(&now);
-            seen.push(now);
+            let address = route.current().unwrap().to_string();
+            route.leave(&address);
+            tried_addresses.push(address);
         }
-        assert_eq!(seen, ["a:1", "b:1", "c:1", "a:1"]);
+        assert_eq!(tried_addresses, ["a:1", "b:1", "c:1", "a:1"]);
         assert_eq!(Route::new(&[]).current(), None);
     }
 
@@ -188,20 +198,25 @@ mod tests {
         route.learn(&["d:1".into(), "b:1".into()]);
         assert_eq!(route.addresses, ["d:1", "b:1", "a:1", "c:1"]);
         assert_eq!(route.current(), Some("b:1"));
-        let many: Vec<String> = (0..10 * ADDRESSES_MAX).map(|n| format!("x:{n}")).collect();
-        route.learn(&many);
+        let too_many_addresses: Vec<String> =
+            (0..10 * ADDRESSES_MAX).map(|number| format!("x:{number}")).collect();
+        route.learn(&too_many_addresses);
         assert_eq!((route.len(), route.current()), (ADDRESSES_MAX, Some("x:0")));
     }
 
     #[test]
     fn a_call_waits_after_each_round_and_when_hints_go_in_circles() {
-        let mut tries = RetryState::default();
-        let fail = |tries: &mut RetryState| tries.failed("a:1", "refused".into(), false, 3);
-        assert_eq!([fail(&mut tries), fail(&mut tries)], [Next::Now, Next::Now]);
-        assert_eq!([fail(&mut tries), fail(&mut tries)], [Next::Wait, Next::Now]);
-        assert!(!tries.answered() && tries.members() == 1);
-        let waits = (0..100).filter(|_| tries.hinted("a:1") == Next::Wait).count();
-        assert_eq!(waits, 100 / (VOTERS_MAX + 1));
-        assert!(tries.answered());
+        let mut retry_state = RetryState::default();
+        let did_respond = false;
+        let coordinator_count = 3;
+        let fail = |retry_state: &mut RetryState| {
+            retry_state.failed("a:1", "refused".into(), did_respond, coordinator_count)
+        };
+        assert_eq!([fail(&mut retry_state), fail(&mut retry_state)], [Next::Now, Next::Now]);
+        assert_eq!([fail(&mut retry_state), fail(&mut retry_state)], [Next::Wait, Next::Now]);
+        assert!(!retry_state.answered() && retry_state.members() == 1);
+        let backoff_count = (0..100).filter(|_| retry_state.hinted("a:1") == Next::Wait).count();
+        assert_eq!(backoff_count, 100 / (VOTERS_MAX + 1));
+        assert!(retry_state.answered());
     }
 }

@@ -1,4 +1,4 @@
-//! Watching events: a stream that goes on where it broke.
+//! Watches events through a stream that resumes at its position after a failure.
 
 use crate::error::{RetryDecision, judge};
 use crate::{Client, ClientError};
@@ -11,13 +11,14 @@ use yard_proto::v1::{Event, EventsRequest, WatchJobsRequest, WatchResponse};
 /// What a watch yields.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchItem {
-    /// Something happened.
+    /// An event of the cluster.
     Event(Event),
-    /// Nothing more happened up to this index.
+    /// There are no further events up to and including this Raft log index.
     Progress(u64),
-    /// Events between are lost: list again, and watch from the list's index. The watch has ended.
+    /// The requested events are no longer stored, and the watch has ended. List the objects again,
+    /// and start a new watch from the list's index.
     Compacted {
-        /// The first index that can still be watched from.
+        /// The oldest index from which a watch can still start.
         first_index: u64,
     },
 }
@@ -28,7 +29,7 @@ enum Subject {
     All(EventsRequest),
 }
 
-/// A watch.
+/// A stream of events that reconnects automatically.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
@@ -49,10 +50,11 @@ impl Watch {
         Watch { client, subject: Subject::All(request), resume_point, stream: None, ended: false }
     }
 
-    /// The next item; `None` only after [`WatchItem::Compacted`]. May be dropped and called again.
+    /// The next item. Returns `None` only after [`WatchItem::Compacted`]. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// If the watch is refused, or no member is reachable for longer than the client's patience.
+    /// If the watch is refused, or no coordinator is reachable within the client's retry timeout.
     pub async fn next(&mut self) -> Result<Option<WatchItem>, ClientError> {
         while !self.ended {
             if self.stream.is_none() {
@@ -60,15 +62,15 @@ impl Watch {
             }
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
-                Ok(Some(WatchResponse { what: Some(what) })) => {
-                    if let Some(item) = self.resume_point.take(what) {
+                Ok(Some(WatchResponse { what: Some(payload) })) => {
+                    if let Some(item) = self.resume_point.take(payload) {
                         self.ended = matches!(item, WatchItem::Compacted { .. });
                         return Ok(Some(item));
                     }
                 }
-                // Something of a later version, which says nothing to us.
+                // A message type that this version does not know.
                 Ok(Some(WatchResponse { what: None })) => {}
-                // The member stops; another one goes on.
+                // The coordinator is shutting down, so resume at another one.
                 Ok(None) => self.stream = None,
                 Err(status) if judge(&status) == RetryDecision::Final => return Err(status.into()),
                 Err(_) => self.stream = None,
@@ -100,12 +102,13 @@ impl Watch {
     }
 }
 
-/// How far a watch is.
+/// The position that a watch has reached.
 #[derive(Debug)]
 struct ResumePoint {
-    /// Where to go on.
+    /// The Raft log index from which a reopened stream starts.
     from_index: u64,
-    /// The last event that was yielded: its index may have more, so the watch goes on from it.
+    /// The log index and the position within it of the last event that was returned. One index may
+    /// have several events, so a reopened stream repeats that index, and duplicates are dropped.
     last: Option<(u64, u32)>,
 }
 
@@ -114,21 +117,23 @@ impl ResumePoint {
         ResumePoint { from_index, last: None }
     }
 
-    /// Takes a message; `None`: it was seen before.
-    fn take(&mut self, what: What) -> Option<WatchItem> {
-        match what {
+    /// Advances the position past a message. Returns `None` for a duplicate event.
+    fn take(&mut self, payload: What) -> Option<WatchItem> {
+        match payload {
             What::Event(event) => {
-                let at = (event.index, event.position);
-                if self.last.is_some_and(|last| at <= last) || event.index < self.from_index {
+                let event_key = (event.index, event.position);
+                if self.last.is_some_and(|last_key| event_key <= last_key)
+                    || event.index < self.from_index
+                {
                     return None;
                 }
-                self.last = Some(at);
+                self.last = Some(event_key);
                 self.from_index = event.index;
                 Some(WatchItem::Event(event))
             }
             What::Progress(progress) => {
-                let next = progress.applied_index.saturating_add(1);
-                self.from_index = self.from_index.max(next);
+                let next_index = progress.applied_index.saturating_add(1);
+                self.from_index = self.from_index.max(next_index);
                 Some(WatchItem::Progress(progress.applied_index))
             }
             What::Compacted(compacted) => {
@@ -155,8 +160,8 @@ mod tests {
         assert!(resume_point.take(event(12, 1)).is_some());
         // The stream breaks here: the rest of index 12 is still to come.
         assert_eq!(resume_point.from_index, 12);
-        for seen in [event(12, 0), event(12, 1)] {
-            assert_eq!(resume_point.take(seen), None);
+        for duplicate in [event(12, 0), event(12, 1)] {
+            assert_eq!(resume_point.take(duplicate), None);
         }
         assert!(resume_point.take(event(12, 2)).is_some());
         assert!(resume_point.take(event(13, 0)).is_some());

@@ -1,4 +1,5 @@
-//! Files for an attempt that runs, or for a volume: each goes on where it broke, and is checked.
+//! Writes files to a running attempt or to a volume. An interrupted transfer resumes at its offset,
+//! and each file is verified by its SHA-256 hash.
 
 use crate::error::{RetryDecision, judge};
 use crate::{Client, ClientError};
@@ -11,25 +12,25 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::write_files_request::What as Input;
-use yard_proto::v1::write_files_response::What as Written;
+use yard_proto::v1::write_files_response::What as Reply;
 use yard_proto::v1::{FileBegin, FileEnd, FilePlace, WriteFilesRequest, WriteFilesResponse};
 use yard_runtime::digest::Sha256;
 
-/// Messages that wait to be sent; what makes them waits beyond it.
+/// The capacity of the send queue. Senders wait while it is full.
 const QUEUE_LEN_MAX: usize = 8;
-/// How long a file is begun anew without any more of it having arrived. Whoever wrote it before a
-/// network was cut holds it until that is noticed.
+/// How long a file is retried without progress. After a network partition, the previous stream
+/// keeps the file locked until the node detects that the stream is dead.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause before that.
+/// The delay before each retry.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// Why a file is not there.
+/// Why a file could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// The cluster does not take it.
+    /// The cluster refused the file, or was unreachable.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// It cannot be read here.
+    /// The local file cannot be read.
     #[error("cannot read the source file")]
     Source(#[source] io::Error),
 }
@@ -42,16 +43,16 @@ pub struct FileWriter {
     stream: Option<Stream>,
 }
 
-/// An open stream.
+/// An open `WriteFiles` stream.
 #[derive(Debug)]
 struct Stream {
     inputs: mpsc::Sender<WriteFilesRequest>,
     answers: Streaming<WriteFilesResponse>,
 }
 
-/// Why a try ended.
+/// Why one try to write a file failed.
 enum Failed {
-    /// By what may not be so the next time.
+    /// A retry may succeed.
     Broken(Status),
     Final(WriteError),
 }
@@ -65,12 +66,12 @@ impl From<Status> for Failed {
     }
 }
 
-fn message(what: Input) -> WriteFilesRequest {
-    WriteFilesRequest { what: Some(what) }
+fn message(payload: Input) -> WriteFilesRequest {
+    WriteFilesRequest { what: Some(payload) }
 }
 
 impl Client {
-    /// Writes files below a directory, which is opened with the first one.
+    /// Creates a writer for files below `directory`. Its stream is opened for the first file.
     #[must_use]
     pub fn write_files(&self, directory: FilePlace) -> FileWriter {
         FileWriter { client: self.clone(), directory, stream: None }
@@ -78,10 +79,11 @@ impl Client {
 }
 
 impl FileWriter {
-    /// Makes a directory, unless it is there. Of its mode it counts whether it is its user's alone.
+    /// Creates a directory, unless it exists. `mode` only determines whether the directory is
+    /// private to its owner.
     ///
     /// # Errors
-    /// Why it is not.
+    /// If the cluster refuses the directory, or is unreachable.
     pub async fn make_directory(&mut self, path: &str, mode: u32) -> Result<(), WriteError> {
         let path = path.into();
         let is_private = is_private(mode);
@@ -89,12 +91,12 @@ impl FileWriter {
         self.put(&begin, &mut |_| Ok(Bytes::new())).await
     }
 
-    /// Writes a file. Its id names what is sent: an earlier try that broke off is gone on with if
-    /// it had the same. Of its mode it counts whether its user may run it, and others read it.
-    /// `read` gives the bytes at an offset; none of them: that was all.
+    /// Writes a file. `id` identifies its content: an interrupted transfer with the same id is
+    /// resumed. `mode` only determines whether the file is executable, and whether it is private to
+    /// its owner. `read` returns the bytes at an offset, and no bytes at the end of the file.
     ///
     /// # Errors
-    /// Why it is not there.
+    /// If `read` fails, or the cluster refuses the file or is unreachable.
     pub async fn write(
         &mut self,
         (path, mode): (&str, u32),
@@ -111,16 +113,17 @@ impl FileWriter {
         self.put(&begin, read).await
     }
 
+    /// Sends a file or directory, and retries transient failures while the transfer makes progress.
     async fn put(
         &mut self,
         begin: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
     ) -> Result<(), WriteError> {
-        let mut since = None::<Instant>;
-        let mut most = 0;
+        let mut stalled_since = None::<Instant>;
+        let mut highest_offset = 0;
         loop {
-            let mut there = 0;
-            let status = match self.try_put(begin, read, &mut there).await {
+            let mut resume_offset = 0;
+            let status = match self.try_put(begin, read, &mut resume_offset).await {
                 Ok(()) => return Ok(()),
                 Err(Failed::Final(error)) => {
                     self.stream = None;
@@ -129,54 +132,56 @@ impl FileWriter {
                 Err(Failed::Broken(status)) => status,
             };
             self.stream = None;
-            if there > most {
-                (since, most) = (None, there);
+            if resume_offset > highest_offset {
+                stalled_since = None;
+                highest_offset = resume_offset;
             }
-            if since.get_or_insert_with(Instant::now).elapsed() >= PATIENCE {
+            if stalled_since.get_or_insert_with(Instant::now).elapsed() >= PATIENCE {
                 return Err(WriteError::Client(ClientError::TimedOut(status.message().into())));
             }
             sleep(AGAIN).await;
         }
     }
 
-    /// Sends it once. `there`: how much had arrived before.
+    /// Makes one try. Sets `resume_offset` to the number of bytes that the node already has.
     async fn try_put(
         &mut self,
         begin: &FileBegin,
         read: &mut dyn FnMut(u64) -> io::Result<Bytes>,
-        there: &mut u64,
+        resume_offset: &mut u64,
     ) -> Result<(), Failed> {
         if self.stream.is_none() {
-            let opened = open(&self.client, &self.directory).await;
-            self.stream = Some(opened.map_err(|error| Failed::Final(error.into()))?);
+            let new_stream = open(&self.client, &self.directory).await;
+            self.stream = Some(new_stream.map_err(|error| Failed::Final(error.into()))?);
         }
         let Some(stream) = &mut self.stream else { return Ok(()) };
         stream.send(Input::Begin(begin.clone())).await;
         if !begin.is_directory {
-            let Written::Offset(offset) = stream.next().await? else { return Err(strange()) };
-            *there = offset;
-            let mut hash = Sha256::default();
-            let mut at = 0;
+            let Reply::Offset(offset) = stream.next().await? else { return Err(strange()) };
+            *resume_offset = offset;
+            let mut hasher = Sha256::default();
+            let mut read_offset = 0;
             loop {
-                let piece = read(at).map_err(|error| Failed::Final(WriteError::Source(error)))?;
-                if piece.is_empty() {
+                let chunk =
+                    read(read_offset).map_err(|error| Failed::Final(WriteError::Source(error)))?;
+                if chunk.is_empty() {
                     break;
                 }
-                hash.update(&piece);
-                let skipped = offset.saturating_sub(at).min(piece.len() as u64);
-                at += piece.len() as u64;
-                let rest = piece.slice(usize::try_from(skipped).unwrap_or(piece.len())..);
-                // Whoever takes no more of it says why.
-                if !rest.is_empty() && !stream.send(Input::Data(rest)).await {
+                hasher.update(&chunk);
+                let skipped_bytes = offset.saturating_sub(read_offset).min(chunk.len() as u64);
+                read_offset += chunk.len() as u64;
+                let unsent = chunk.slice(usize::try_from(skipped_bytes).unwrap_or(chunk.len())..);
+                // If the stream has closed, the response below has the reason.
+                if !unsent.is_empty() && !stream.send(Input::Data(unsent)).await {
                     break;
                 }
             }
-            let sha256 = hash.finish().to_vec().into();
+            let sha256 = hasher.finish().to_vec().into();
             stream.send(Input::End(FileEnd { sha256 })).await;
         }
         match stream.next().await? {
-            Written::Stored(_) => Ok(()),
-            Written::Offset(_) => Err(strange()),
+            Reply::Stored(_) => Ok(()),
+            Reply::Offset(_) => Err(strange()),
         }
     }
 }
@@ -192,29 +197,29 @@ fn strange() -> Failed {
 async fn open(client: &Client, directory: &FilePlace) -> Result<Stream, ClientError> {
     client
         .attempt(|channel| {
-            let (inputs, queue) = mpsc::channel(QUEUE_LEN_MAX);
-            // It is empty, and its other end is here.
-            let _ = inputs.try_send(message(Input::Directory(directory.clone())));
+            let (sender, receiver) = mpsc::channel(QUEUE_LEN_MAX);
+            // This cannot fail: the queue is empty, and its receiver is alive.
+            let _ = sender.try_send(message(Input::Directory(directory.clone())));
             async move {
                 let mut client = JobServiceClient::new(channel);
-                let answer = client.write_files(ReceiverStream::new(queue)).await?;
-                Ok(answer.map(|answers| Stream { inputs, answers }))
+                let response = client.write_files(ReceiverStream::new(receiver)).await?;
+                Ok(response.map(|responses| Stream { inputs: sender, answers: responses }))
             }
         })
         .await
 }
 
 impl Stream {
-    /// False: nobody takes it any more.
-    async fn send(&self, what: Input) -> bool {
-        self.inputs.send(message(what)).await.is_ok()
+    /// Returns false if the stream has closed.
+    async fn send(&self, payload: Input) -> bool {
+        self.inputs.send(message(payload)).await.is_ok()
     }
 
-    async fn next(&mut self) -> Result<Written, Failed> {
+    async fn next(&mut self) -> Result<Reply, Failed> {
         loop {
             match self.answers.message().await? {
-                Some(WriteFilesResponse { what: Some(what) }) => return Ok(what),
-                // Something of a newer version.
+                Some(WriteFilesResponse { what: Some(payload) }) => return Ok(payload),
+                // A message type that this version does not know.
                 Some(WriteFilesResponse { what: None }) => {}
                 None => {
                     return Err(Failed::Broken(Status::unavailable(

@@ -1,5 +1,5 @@
-//! The client against real servers on real connections: logging in, finding the leader, trying
-//! again with the same request id, and giving up.
+//! Tests of the client against fake coordinators over real TLS connections: login, leader hints,
+//! retries with the same request id, and timeouts.
 #![allow(clippy::unwrap_used)]
 
 use std::future::Future;
@@ -24,8 +24,8 @@ const MEMBER: Principal = Principal::Member(MemberId(1));
 const USER: Principal = Principal::User(PrincipalId(3));
 
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    u64::try_from(since.as_millis()).unwrap()
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    u64::try_from(since_epoch.as_millis()).unwrap()
 }
 
 fn authority() -> Arc<Authority> {
@@ -34,23 +34,23 @@ fn authority() -> Arc<Authority> {
 
 fn identity(authority: &Authority, principal: Principal) -> Identity {
     let key = KeyRequest::new().unwrap();
-    let life = CERTIFICATE_LIFE_MS;
-    let issued = authority.issue(key.der(), principal, &[], now_ms(), life).unwrap();
+    let lifetime_ms = CERTIFICATE_LIFE_MS;
+    let issued = authority.issue(key.der(), principal, &[], now_ms(), lifetime_ms).unwrap();
     key.complete(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
-/// What a member does, and what it saw.
+/// The scripted behavior of a fake coordinator, and the requests that it has received.
 #[derive(Default)]
 struct Script {
-    /// Answers of `Add`, from the last to the first; then it works.
+    /// Errors that `Add` returns, last one first. Once they are used up, `Add` succeeds.
     answers: Vec<Status>,
-    /// The member that leads, if it is another one.
+    /// If set, `WhoAmI` fails with a hint that this address is the leader.
     leader: Option<String>,
-    /// Request ids of `Add`, in order.
+    /// The request ids of the `Add` calls, in order.
     ids: Vec<Vec<u8>>,
-    /// Calls of `WhoAmI`.
+    /// The number of `WhoAmI` calls.
     asked: usize,
-    /// Secrets that came in.
+    /// The token secrets of the `Login` calls.
     secrets: Vec<Option<Secret>>,
 }
 
@@ -61,7 +61,7 @@ struct Fake {
 
 type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
-/// Calls that these tests do not make, as `async_trait` would write them.
+/// Stubs for the RPCs that these tests do not call, in the form that `async_trait` would generate.
 macro_rules! unused {
     ($($name:ident($request:ident) -> $response:ident;)+) => {$(
         fn $name<'a, 'b>(&'a self, _: Request<$request>) -> Answer<'b, $response>
@@ -107,12 +107,12 @@ impl UserService for Fake {
         request: Request<LoginRequest>,
     ) -> Result<Response<CertificateResponse>, Status> {
         let caller: Caller = request.extensions().get::<Caller>().unwrap().clone();
-        assert!(caller.peer.is_none(), "who logs in has no certificate yet");
+        assert!(caller.peer.is_none(), "a user who logs in has no certificate yet");
         let request = request.into_inner();
         let secret = Secret::from_text(&request.token_secret.unwrap().text);
         self.script.lock().unwrap().secrets.push(secret);
-        let life = CERTIFICATE_LIFE_MS;
-        let issued = self.authority.issue(&request.csr_der, USER, &[], now_ms(), life);
+        let lifetime_ms = CERTIFICATE_LIFE_MS;
+        let issued = self.authority.issue(&request.csr_der, USER, &[], now_ms(), lifetime_ms);
         let certificate = issued.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(CertificateResponse {
             chain_der: vec![certificate.certificate.into()],
@@ -138,7 +138,8 @@ impl UserService for Fake {
     }
 }
 
-/// A member that follows a script. It ends with the tasks.
+/// Starts a fake coordinator that follows `script` and runs until `tasks` stop. Returns its address
+/// and the shared script.
 async fn member(
     tasks: &mut Tasks,
     authority: &Arc<Authority>,
@@ -156,10 +157,10 @@ async fn member(
     (address, script)
 }
 
-fn client(authority: &Authority, addresses: &[SocketAddr], patience: Duration) -> Client {
+fn client(authority: &Authority, addresses: &[SocketAddr], retry_timeout: Duration) -> Client {
     let addresses = addresses.iter().map(ToString::to_string).collect();
     let options = Options::new(addresses, identity(authority, USER));
-    Client::connect(&Options { patience, ..options }).unwrap()
+    Client::connect(&Options { patience: retry_timeout, ..options }).unwrap()
 }
 
 const PATIENT: Duration = Duration::from_secs(60);
@@ -173,25 +174,25 @@ async fn hints_lead_to_the_leader_and_are_remembered() {
     let authority = authority();
     let mut tasks = tasks();
     let (leader, _) = member(&mut tasks, &authority, Script::default()).await;
-    let follower = Script { leader: Some(leader.to_string()), ..Script::default() };
-    let (follower, asked) = member(&mut tasks, &authority, follower).await;
-    // The leader is no address of the client: it learns it.
+    let script = Script { leader: Some(leader.to_string()), ..Script::default() };
+    let (follower, follower_script) = member(&mut tasks, &authority, script).await;
+    // The client starts without the leader's address, and learns it from the hint.
     let client = client(&authority, &[follower], PATIENT);
     for _ in 0..3 {
-        let answer = client.who_am_i(WhoAmIRequest {}).await.unwrap();
-        assert_eq!(answer.user.unwrap().name, "user/3");
+        let response = client.who_am_i(WhoAmIRequest {}).await.unwrap();
+        assert_eq!(response.user.unwrap().name, "user/3");
     }
-    assert_eq!(asked.lock().unwrap().asked, 1);
+    assert_eq!(follower_script.lock().unwrap().asked, 1);
 }
 
 #[tokio::test]
 async fn a_change_is_tried_again_with_the_same_id() {
     let authority = authority();
     let mut tasks = tasks();
-    let stale = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, "replaced");
-    let answers = vec![Status::unavailable("no leader"), stale.into()];
+    let stale_leader = Refused::new(Code::Unavailable, ErrorCode::StaleLeader, "replaced");
+    let add_errors = vec![Status::unavailable("no leader"), stale_leader.into()];
     let (address, script) =
-        member(&mut tasks, &authority, Script { answers, ..Script::default() }).await;
+        member(&mut tasks, &authority, Script { answers: add_errors, ..Script::default() }).await;
     let client = client(&authority, &[address], PATIENT);
     let request = AddUserRequest { user: "ben".into(), ..AddUserRequest::default() };
     assert_eq!(client.add_user(request.clone()).await.unwrap().applied_index, 7);
@@ -206,12 +207,14 @@ async fn a_change_is_tried_again_with_the_same_id() {
 async fn a_decision_is_final() {
     let authority = authority();
     let mut tasks = tasks();
-    let no = Refused::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
-    let script = Script { answers: vec![no.into()], ..Script::default() };
+    let denial = Refused::new(Code::PermissionDenied, ErrorCode::NotAllowed, "not yours");
+    let script = Script { answers: vec![denial.into()], ..Script::default() };
     let (address, script) = member(&mut tasks, &authority, script).await;
     let client = client(&authority, &[address], PATIENT);
     let error = client.add_user(AddUserRequest::default()).await.unwrap_err();
-    assert!(matches!(&error, ClientError::Denied(no) if no.code.as_deref() == Some("Y2003")));
+    assert!(
+        matches!(&error, ClientError::Denied(denial) if denial.code.as_deref() == Some("Y2003"))
+    );
     assert_eq!(script.lock().unwrap().ids.len(), 1);
 }
 
@@ -219,23 +222,27 @@ async fn a_decision_is_final() {
 async fn a_refusal_of_a_former_life_is_not_believed() {
     let authority = authority();
     let mut tasks = tasks();
-    let of_life = |life: u32, status: Refused| {
-        let mut status = Status::from(status);
-        status.metadata_mut().insert(yard_proto::INCARNATION, life.into());
-        status
+    let known_incarnation = 7;
+    let revoking_script = |incarnation: u32| {
+        let refusal = Refused::new(Code::Unauthenticated, ErrorCode::Revoked, "you are revoked");
+        let mut status = Status::from(refusal);
+        status.metadata_mut().insert(yard_proto::INCARNATION, incarnation.into());
+        Script { answers: vec![status], ..Script::default() }
     };
-    let revoked = || Refused::new(Code::Unauthenticated, ErrorCode::Revoked, "you are revoked");
-    let script = |life| Script { answers: vec![of_life(life, revoked())], ..Script::default() };
-    let (former, heard) = member(&mut tasks, &authority, script(1)).await;
-    let (present, _) = member(&mut tasks, &authority, Script::default()).await;
-    let addresses = [former, present].iter().map(ToString::to_string).collect();
-    let options = Options { life: 7, ..Options::new(addresses, identity(&authority, USER)) };
+    let (stale, stale_script) = member(&mut tasks, &authority, revoking_script(1)).await;
+    let (current, _) = member(&mut tasks, &authority, Script::default()).await;
+    let addresses = [stale, current].iter().map(ToString::to_string).collect();
+    let options =
+        Options { life: known_incarnation, ..Options::new(addresses, identity(&authority, USER)) };
     let client = Client::connect(&options).unwrap();
     assert_eq!(client.add_user(AddUserRequest::default()).await.unwrap().applied_index, 7);
-    assert_eq!(heard.lock().unwrap().ids.len(), 1, "it was asked first");
-    // Of the life that is known, or a later one, it is.
-    let (present, _) = member(&mut tasks, &authority, script(8)).await;
-    let options = Options { life: 7, ..Options::new(vec![present.to_string()], options.identity) };
+    assert_eq!(stale_script.lock().unwrap().ids.len(), 1, "the stale coordinator is tried first");
+    // A refusal from the known incarnation, or from a later one, is final.
+    let (newer, _) = member(&mut tasks, &authority, revoking_script(known_incarnation + 1)).await;
+    let options = Options {
+        life: known_incarnation,
+        ..Options::new(vec![newer.to_string()], options.identity)
+    };
     let error = Client::connect(&options).unwrap().add_user(AddUserRequest::default()).await;
     assert!(matches!(error, Err(ClientError::Denied(_))), "{error:?}");
 }
@@ -244,20 +251,21 @@ async fn a_refusal_of_a_former_life_is_not_believed() {
 async fn a_member_that_is_gone_is_passed_over_or_named() {
     let authority = authority();
     let mut tasks = tasks();
-    // The socket stays bound without listening, so the kernel gives the port to nobody else.
+    // The socket stays bound without listening, so that no other process gets the port.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.set_reuseaddr(true).unwrap();
     reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let gone = reserved.local_addr().unwrap();
+    let dead_address = reserved.local_addr().unwrap();
     let (address, _) = member(&mut tasks, &authority, Script::default()).await;
-    let reaches = client(&authority, &[gone, address], PATIENT);
-    assert!(reaches.who_am_i(WhoAmIRequest {}).await.is_ok());
-    let lost = client(&authority, &[gone], Duration::ZERO);
-    match lost.who_am_i(WhoAmIRequest {}).await.unwrap_err() {
-        ClientError::Unreachable(tried) => {
-            assert_eq!(tried.len(), 1);
-            assert_eq!(tried[0].0, gone.to_string());
-            assert!(tried[0].1.contains("refused"), "{tried:?}");
+    let client_with_fallback = client(&authority, &[dead_address, address], PATIENT);
+    assert!(client_with_fallback.who_am_i(WhoAmIRequest {}).await.is_ok());
+    let client_without_fallback = client(&authority, &[dead_address], Duration::ZERO);
+    match client_without_fallback.who_am_i(WhoAmIRequest {}).await.unwrap_err() {
+        ClientError::Unreachable(last_errors) => {
+            assert_eq!(last_errors.len(), 1);
+            let (failed_address, reason) = &last_errors[0];
+            assert_eq!(*failed_address, dead_address.to_string());
+            assert!(reason.contains("refused"), "{last_errors:?}");
         }
         other => panic!("{other:?}"),
     }
@@ -267,18 +275,23 @@ async fn a_member_that_is_gone_is_passed_over_or_named() {
 async fn members_that_name_each_other_are_not_asked_for_ever() {
     let authority = authority();
     let mut tasks = tasks();
-    let (one, at_one) = member(&mut tasks, &authority, Script::default()).await;
-    let follower = Script { leader: Some(one.to_string()), ..Script::default() };
-    let (two, _) = member(&mut tasks, &authority, follower).await;
-    at_one.lock().unwrap().leader = Some(two.to_string());
+    let (first_address, first_script) = member(&mut tasks, &authority, Script::default()).await;
+    let second_script = Script { leader: Some(first_address.to_string()), ..Script::default() };
+    let (second_address, _) = member(&mut tasks, &authority, second_script).await;
+    first_script.lock().unwrap().leader = Some(second_address.to_string());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let gone = listener.local_addr().unwrap();
+    let dead_address = listener.local_addr().unwrap();
     drop(listener);
-    // A third, whom no hint leads to, is asked as well before the call gives up.
-    let client = client(&authority, &[one, two, gone], Duration::from_millis(200));
-    let asked = client.who_am_i(WhoAmIRequest {});
-    let error = tokio::time::timeout(Duration::from_secs(10), asked).await.expect("it ends");
-    assert!(matches!(error, Err(ClientError::TimedOut(_))), "{error:?}");
+    // The third address, to which no hint leads, is also tried before the call gives up.
+    let client = client(
+        &authority,
+        &[first_address, second_address, dead_address],
+        Duration::from_millis(200),
+    );
+    let call = client.who_am_i(WhoAmIRequest {});
+    let result =
+        tokio::time::timeout(Duration::from_secs(10), call).await.expect("the call returns");
+    assert!(matches!(result, Err(ClientError::TimedOut(_))), "{result:?}");
 }
 
 #[tokio::test]
@@ -293,22 +306,22 @@ async fn a_token_becomes_an_identity() {
     assert_eq!(script.lock().unwrap().secrets, [Some(token.secret)]);
     let options = Options::new(vec![address.to_string()], logged_in.identity);
     let client = Client::connect(&options).unwrap();
-    let answer = client.who_am_i(WhoAmIRequest {}).await.unwrap();
-    assert_eq!(answer.user.unwrap().name, "user/3");
+    let response = client.who_am_i(WhoAmIRequest {}).await.unwrap();
+    assert_eq!(response.user.unwrap().name, "user/3");
 }
 
 #[tokio::test]
 async fn another_cluster_never_sees_the_secret() {
-    let ours = authority();
-    let theirs = authority();
+    let our_authority = authority();
+    let other_authority = authority();
     let mut tasks = tasks();
-    let (address, script) = member(&mut tasks, &theirs, Script::default()).await;
-    let token = Token::mint(TokenKind::Login, ours.trust().fingerprint());
+    let (address, script) = member(&mut tasks, &other_authority, Script::default()).await;
+    let token = Token::mint(TokenKind::Login, our_authority.trust().fingerprint());
     let error = login(&address.to_string(), &token.reveal()).await.unwrap_err();
     assert!(matches!(error, ClientError::Distrusted(_)), "{error:?}");
     assert!(error.to_string().contains("fingerprint"), "{error}");
     assert!(script.lock().unwrap().secrets.is_empty());
-    let wrong = Token::mint(TokenKind::Join, ours.trust().fingerprint());
-    let error = login(&address.to_string(), &wrong.reveal()).await.unwrap_err();
+    let join_token = Token::mint(TokenKind::Join, our_authority.trust().fingerprint());
+    let error = login(&address.to_string(), &join_token.reveal()).await.unwrap_err();
     assert!(matches!(error, ClientError::Token(_)), "{error:?}");
 }
