@@ -7,8 +7,8 @@
 //! - `session`: one stream to a coordinator
 //!
 //! The leader sends *work*, such as a provider's intents, to the active instance, which sends
-//! *reports* back. This crate treats both as opaque bytes: each service watches [`Active`], and
-//! interprets them.
+//! *reports* back. This crate treats both as opaque bytes: each service watches [`ActiveWork`], and
+//! interprets them itself.
 
 #![forbid(unsafe_code)]
 #![cfg(target_os = "linux")]
