@@ -1,9 +1,9 @@
-//! The functions of the library that `nvml-wrapper` calls for what we ask.
+//! The NVML functions that the agent calls through `nvml-wrapper`.
 //!
-//! A handle is the position of a UUID in a list that only grows, so that a GPU which goes and comes
-//! back has the handle that it had.
+//! A device handle is the position of a UUID in an append-only list, counted from 1. So a GPU that
+//! disappears and reappears keeps its handle.
 #![allow(unsafe_code)]
-// A C interface has no docs of ours, and is reached by name alone.
+// NVIDIA documents these functions, and callers find them by symbol name, not by Rust path.
 #![allow(missing_docs, unreachable_pub)]
 
 use crate::script::{self, Gpu};
@@ -21,6 +21,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+/// An `nvmlReturn_t`.
 type Answer = c_uint;
 const OK: Answer = 0;
 const INVALID_ARGUMENT: Answer = 2;
@@ -30,24 +31,47 @@ const DRIVER_NOT_LOADED: Answer = 9;
 const INSUFFICIENT_SIZE: Answer = 7;
 const TIMEOUT: Answer = 10;
 const LOST: Answer = 15;
-/// The event of an XID.
+/// The event type of an XID error.
 const XID: c_ulonglong = 8;
-/// The kind of a number in 32 bits.
+/// The `nvmlValueType_t` of a 32-bit unsigned field value.
 const UNSIGNED_INT: c_uint = 1;
-/// Between two looks at the file while a call waits.
+/// The `nvmlMemoryErrorType_t` of uncorrected errors.
+const ERROR_TYPE_UNCORRECTED: c_uint = 1;
+/// The value of a mode, such as MIG or ECC, that is on.
+const MODE_ENABLED: c_uint = 1;
+/// The `nvmlGpuFabricState_t` of a GPU that has joined its fabric.
+const FABRIC_STATE_COMPLETED: u8 = 3;
+/// The `nvmlGpuTopologyLevel_t` of two GPUs that are connected through several PCIe switches.
+const TOPOLOGY_MULTIPLE_SWITCHES: c_uint = 20;
+/// Values of `Gpu::row_remap_state`.
+const ROW_REMAP_PENDING: u32 = 1;
+const ROW_REMAP_FAILED: u32 = 2;
+/// How often a blocked call reads the script again.
 const LOOK: Duration = Duration::from_millis(10);
+
+// Values that are the same for all fake GPUs.
+/// CUDA 12.4.
+const CUDA_VERSION: c_int = 12_040;
+const TEMPERATURE_CELSIUS: c_uint = 41;
+const POWER_USAGE_MILLIWATTS: c_uint = 70_000;
+const POWER_LIMIT_MILLIWATTS: c_uint = 700_000;
+const CLOCK_MHZ: c_uint = 345;
+const CLOCK_MHZ_MAX: c_uint = 1_980;
+const MIG_INSTANCES_MAX: c_uint = 7;
+const PCIE_LANES_MAX: c_uint = 16;
+const PCIE_GENERATION: c_uint = 5;
 
 #[derive(Default)]
 struct Known {
-    /// UUIDs by handle.
+    /// The UUID of each handle; handle 1 is at index 0.
     uuids: Vec<String>,
-    /// Errors that were handed out: UUID, and their number.
+    /// XID events that were delivered, or that predate the registration: (UUID, sequence number).
     told: BTreeSet<(String, u32)>,
-    /// GPUs whose errors are asked for.
+    /// The GPUs that are registered for events.
     registered: BTreeSet<String>,
-    /// How often the library was initialised, and not shut down since.
+    /// The number of initializations without a matching shutdown.
     users: u32,
-    /// The device files, open for as long as there is a user.
+    /// The fake device file, which is open while the library is initialized.
     devices: Option<File>,
 }
 
@@ -67,101 +91,101 @@ fn init() -> Answer {
     if !script::has_driver() {
         return DRIVER_NOT_LOADED;
     }
-    let known = &mut *known();
-    known.users += 1;
-    if known.devices.is_none() {
-        known.devices = script::open_devices();
+    let state = &mut *known();
+    state.users += 1;
+    if state.devices.is_none() {
+        state.devices = script::open_devices();
     }
     OK
 }
 
 fn shutdown() -> Answer {
-    let known = &mut *known();
-    known.users = known.users.saturating_sub(1);
-    if known.users == 0 {
-        known.devices = None;
+    let state = &mut *known();
+    state.users = state.users.saturating_sub(1);
+    if state.users == 0 {
+        state.devices = None;
     }
     OK
 }
 
-/// The handle of a UUID: never null.
+/// Returns the handle of a UUID, and assigns one on first use. A handle is never null.
 fn handle(uuid: &str) -> nvmlDevice_t {
     let uuids = &mut known().uuids;
-    let at = uuids.iter().position(|one| one == uuid).unwrap_or_else(|| {
+    let index = uuids.iter().position(|known_uuid| known_uuid == uuid).unwrap_or_else(|| {
         uuids.push(uuid.to_string());
         uuids.len() - 1
     });
-    (at + 1) as nvmlDevice_t
+    (index + 1) as nvmlDevice_t
 }
 
-/// The GPU of a handle, once it answers.
+/// The GPU or MIG instance of a handle. Blocks while the GPU is hung.
 fn gpu(device: nvmlDevice_t) -> Result<Gpu, Answer> {
     let uuid = known().uuids.get((device as usize).wrapping_sub(1)).cloned();
     let uuid = uuid.ok_or(INVALID_ARGUMENT)?;
     loop {
-        let is_it = |gpu: Gpu| {
-            let instance = gpu.instances().into_iter().find(|one| one.uuid == uuid);
-            if gpu.uuid == uuid { Some(gpu) } else { instance }
+        let match_uuid = |candidate: Gpu| {
+            let instance = candidate.instances().into_iter().find(|instance| instance.uuid == uuid);
+            if candidate.uuid == uuid { Some(candidate) } else { instance }
         };
-        let found = script::gpus().into_iter().find_map(is_it).ok_or(LOST)?;
-        if !found.hang {
-            return if found.lost { Err(LOST) } else { Ok(found) };
+        let gpu = script::gpus().into_iter().find_map(match_uuid).ok_or(LOST)?;
+        if !gpu.hang {
+            return if gpu.lost { Err(LOST) } else { Ok(gpu) };
         }
         sleep(LOOK);
     }
 }
 
-/// Writes an answer to where the caller wants it.
-fn put<T>(to: *mut T, value: T) -> Answer {
-    if to.is_null() {
+/// Writes a value to the caller's output pointer.
+fn put<T>(out: *mut T, value: T) -> Answer {
+    if out.is_null() {
         return INVALID_ARGUMENT;
     }
-    // SAFETY: callers of this interface pass a place of the type that the function has, or null.
-    unsafe { to.write(value) };
+    // SAFETY: callers of this API pass null, or a valid pointer to the declared type.
+    unsafe { out.write(value) };
     OK
 }
 
-/// Writes what is known of a GPU.
-fn of<T>(device: nvmlDevice_t, to: *mut T, value: impl FnOnce(&Gpu) -> T) -> Answer {
+/// Writes a property of a GPU to the caller's output pointer.
+fn of<T>(device: nvmlDevice_t, out: *mut T, property: impl FnOnce(&Gpu) -> T) -> Answer {
     match gpu(device) {
-        Ok(gpu) => put(to, value(&gpu)),
-        Err(answer) => answer,
+        Ok(gpu) => put(out, property(&gpu)),
+        Err(code) => code,
     }
 }
 
-/// Writes a text with its end, if there is room.
-fn text(to: *mut c_char, room: c_uint, value: &str) -> Answer {
-    if to.is_null() {
+/// Writes a NUL-terminated string, if it fits into a buffer of `capacity` bytes.
+fn text(out: *mut c_char, capacity: c_uint, value: &str) -> Answer {
+    if out.is_null() {
         return INVALID_ARGUMENT;
     }
-    if value.len() >= room as usize {
+    if value.len() >= capacity as usize {
         return INSUFFICIENT_SIZE;
     }
-    // SAFETY: callers pass as many bytes as they say; the text and its end are no more.
-    let room = unsafe { std::slice::from_raw_parts_mut(to.cast::<u8>(), value.len() + 1) };
-    let (body, end) = room.split_at_mut(value.len());
+    // SAFETY: the caller's buffer has `capacity` bytes, and the string with its NUL fits into it.
+    let buffer = unsafe { std::slice::from_raw_parts_mut(out.cast::<u8>(), value.len() + 1) };
+    let (body, terminator) = buffer.split_at_mut(value.len());
     body.copy_from_slice(value.as_bytes());
-    end.fill(0);
+    terminator.fill(0);
     OK
 }
 
-/// The number of a GPU among those that there are.
+/// The position of a GPU in the script.
 fn number(uuid: &str) -> c_uint {
-    let at = script::gpus().iter().position(|gpu| gpu.uuid == uuid);
-    at.and_then(|at| c_uint::try_from(at).ok()).unwrap_or(0)
+    let index = script::gpus().iter().position(|gpu| gpu.uuid == uuid);
+    index.and_then(|index| c_uint::try_from(index).ok()).unwrap_or(0)
 }
 
-/// Answers each question for a number by itself.
-fn fields(gpu: &Gpu, count: c_int, to: *mut nvmlFieldValue_t) -> Answer {
+/// Fills in each requested field. Every field has its own return code.
+fn fields(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> Answer {
     let Ok(count) = usize::try_from(count) else { return INVALID_ARGUMENT };
-    if to.is_null() {
+    if out.is_null() {
         return INVALID_ARGUMENT;
     }
-    // SAFETY: callers pass as many of them as they say.
-    for field in unsafe { std::slice::from_raw_parts_mut(to, count) } {
-        let number = match field.fieldId {
-            NVML_FI_DEV_REMAPPED_PENDING => (gpu.remap == 1).into(),
-            NVML_FI_DEV_REMAPPED_FAILURE => (gpu.remap == 2).into(),
+    // SAFETY: callers pass an array of `count` fields.
+    for field in unsafe { std::slice::from_raw_parts_mut(out, count) } {
+        let value = match field.fieldId {
+            NVML_FI_DEV_REMAPPED_PENDING => (gpu.remap == ROW_REMAP_PENDING).into(),
+            NVML_FI_DEV_REMAPPED_FAILURE => (gpu.remap == ROW_REMAP_FAILED).into(),
             NVML_FI_DEV_GET_GPU_RECOVERY_ACTION => gpu.recovery,
             _ => {
                 field.nvmlReturn = NOT_SUPPORTED;
@@ -170,53 +194,54 @@ fn fields(gpu: &Gpu, count: c_int, to: *mut nvmlFieldValue_t) -> Answer {
         };
         field.nvmlReturn = OK;
         field.valueType = UNSIGNED_INT;
-        field.value.uiVal = number;
+        field.value.uiVal = value;
     }
     OK
 }
 
-// No exported function calls another one: a copy of the library without the other one could not be
-// loaded.
+// Exported functions share these helpers, and never call each other: otherwise a copy of the
+// library from which the callee was removed could not be loaded.
 
-fn computing(device: nvmlDevice_t, count: *mut c_uint, to: *mut nvmlProcessInfo_t) -> Answer {
-    gpu(device).map_or_else(|answer| answer, |gpu| processes(&gpu.pids, count, to))
+fn computing(device: nvmlDevice_t, count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> Answer {
+    gpu(device).map_or_else(|code| code, |gpu| processes(&gpu.pids, count, out))
 }
 
-fn drawing(device: nvmlDevice_t, count: *mut c_uint, to: *mut nvmlProcessInfo_t) -> Answer {
-    gpu(device).map_or_else(|answer| answer, |_| processes(&[], count, to))
+fn drawing(device: nvmlDevice_t, count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> Answer {
+    gpu(device).map_or_else(|code| code, |_| processes(&[], count, out))
 }
 
-/// Lists processes.
-fn processes(pids: &[u32], count: *mut c_uint, to: *mut nvmlProcessInfo_t) -> Answer {
+/// Writes the processes to the array `out`. `count` holds the array's capacity on entry, and the
+/// number of processes on return.
+fn processes(pids: &[u32], count: *mut c_uint, out: *mut nvmlProcessInfo_t) -> Answer {
     if count.is_null() {
         return INVALID_ARGUMENT;
     }
-    // SAFETY: callers pass the place of a number that says how much room there is.
-    let room = unsafe { count.read() } as usize;
-    let all = put(count, c_uint::try_from(pids.len()).unwrap_or(0));
-    if pids.len() > room {
+    // SAFETY: callers pass a valid pointer to the array's capacity, and it is not null.
+    let capacity = unsafe { count.read() } as usize;
+    let count_code = put(count, c_uint::try_from(pids.len()).unwrap_or(0));
+    if pids.len() > capacity {
         return INSUFFICIENT_SIZE;
     }
-    for (at, pid) in pids.iter().enumerate() {
+    for (index, pid) in pids.iter().enumerate() {
         let process = nvmlProcessInfo_t {
             pid: *pid,
             usedGpuMemory: 1 << 20,
             gpuInstanceId: c_uint::MAX,
             computeInstanceId: c_uint::MAX,
         };
-        // SAFETY: there is room for so many, as was checked.
-        put(unsafe { to.add(at) }, process);
+        // SAFETY: `index` is below the array's capacity, as checked above.
+        put(unsafe { out.add(index) }, process);
     }
-    all
+    count_code
 }
 
-/// Declares what the library exports.
+/// Declares exported C functions that return an NVML return code.
 macro_rules! exports {
-    ($(fn $name:ident($($arg:ident: $of:ty),* $(,)?) $body:block)+) => {
+    ($(fn $name:ident($($arg:ident: $arg_type:ty),* $(,)?) $body:block)+) => {
         $(
-            // SAFETY: no other function of the process has the name of one of NVML.
+            // SAFETY: no other function of the process has an NVML name.
             #[unsafe(no_mangle)]
-            pub extern "C" fn $name($($arg: $of),*) -> Answer $body
+            pub extern "C" fn $name($($arg: $arg_type),*) -> Answer $body
         )+
     };
 }
@@ -225,46 +250,50 @@ exports! {
     fn nvmlInit_v2() { init() }
     fn nvmlInitWithFlags(_flags: c_uint) { init() }
     fn nvmlShutdown() { shutdown() }
-    fn nvmlSystemGetDriverVersion(to: *mut c_char, room: c_uint) { text(to, room, "550.54.15") }
-    fn nvmlSystemGetNVMLVersion(to: *mut c_char, room: c_uint) { text(to, room, "12.550.54.15") }
-    fn nvmlSystemGetCudaDriverVersion_v2(to: *mut c_int) { put(to, 12_040) }
-    fn nvmlSystemGetCudaDriverVersion(to: *mut c_int) { put(to, 12_040) }
-    fn nvmlDeviceGetCount_v2(to: *mut c_uint) {
-        put(to, c_uint::try_from(script::gpus().len()).unwrap_or(0))
+    fn nvmlSystemGetDriverVersion(out: *mut c_char, capacity: c_uint) {
+        text(out, capacity, "550.54.15")
     }
-    fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, to: *mut nvmlDevice_t) {
+    fn nvmlSystemGetNVMLVersion(out: *mut c_char, capacity: c_uint) {
+        text(out, capacity, "12.550.54.15")
+    }
+    fn nvmlSystemGetCudaDriverVersion_v2(out: *mut c_int) { put(out, CUDA_VERSION) }
+    fn nvmlSystemGetCudaDriverVersion(out: *mut c_int) { put(out, CUDA_VERSION) }
+    fn nvmlDeviceGetCount_v2(out: *mut c_uint) {
+        put(out, c_uint::try_from(script::gpus().len()).unwrap_or(0))
+    }
+    fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, out: *mut nvmlDevice_t) {
         match script::gpus().get(index as usize) {
             None => INVALID_ARGUMENT,
             Some(gpu) if gpu.lost => LOST,
-            Some(gpu) => put(to, handle(&gpu.uuid)),
+            Some(gpu) => put(out, handle(&gpu.uuid)),
         }
     }
-    fn nvmlDeviceGetHandleByUUID(uuid: *const c_char, to: *mut nvmlDevice_t) {
+    fn nvmlDeviceGetHandleByUUID(uuid: *const c_char, out: *mut nvmlDevice_t) {
         if uuid.is_null() {
             return INVALID_ARGUMENT;
         }
-        // SAFETY: callers pass a text with its end.
+        // SAFETY: callers pass a NUL-terminated string.
         let uuid = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
         if script::gpus().iter().any(|gpu| gpu.uuid == uuid) {
-put(to, handle(&uuid))
+put(out, handle(&uuid))
 } else {
 NOT_FOUND
 }
     }
-    fn nvmlDeviceGetName(device: nvmlDevice_t, to: *mut c_char, room: c_uint) {
-        gpu(device).map_or_else(|answer| answer, |gpu| text(to, room, &gpu.name))
+    fn nvmlDeviceGetName(device: nvmlDevice_t, out: *mut c_char, capacity: c_uint) {
+        gpu(device).map_or_else(|code| code, |gpu| text(out, capacity, &gpu.name))
     }
-    fn nvmlDeviceGetUUID(device: nvmlDevice_t, to: *mut c_char, room: c_uint) {
-        gpu(device).map_or_else(|answer| answer, |gpu| text(to, room, &gpu.uuid))
+    fn nvmlDeviceGetUUID(device: nvmlDevice_t, out: *mut c_char, capacity: c_uint) {
+        gpu(device).map_or_else(|code| code, |gpu| text(out, capacity, &gpu.uuid))
     }
-    fn nvmlDeviceGetIndex(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |gpu| number(&gpu.uuid))
+    fn nvmlDeviceGetIndex(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |gpu| number(&gpu.uuid))
     }
-    fn nvmlDeviceGetMinorNumber(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |gpu| number(&gpu.uuid))
+    fn nvmlDeviceGetMinorNumber(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |gpu| number(&gpu.uuid))
     }
-    fn nvmlDeviceGetPciInfo_v3(device: nvmlDevice_t, to: *mut nvmlPciInfo_t) {
-        of(device, to, |gpu| {
+    fn nvmlDeviceGetPciInfo_v3(device: nvmlDevice_t, out: *mut nvmlPciInfo_t) {
+        of(device, out, |gpu| {
             let bus = 0x10 + number(&gpu.uuid);
             let mut pci = nvmlPciInfo_t {
                 busIdLegacy: [0; 16],
@@ -275,18 +304,19 @@ NOT_FOUND
                 pciSubSystemId: 0,
                 busId: [0; 32],
             };
-            for (to, byte) in pci.busId.iter_mut().zip(format!("00000000:{bus:02X}:00.0").bytes()) {
-                *to = byte as c_char;
+            let bus_id = format!("00000000:{bus:02X}:00.0");
+            for (slot, byte) in pci.busId.iter_mut().zip(bus_id.bytes()) {
+                *slot = byte as c_char;
             }
-            for (to, byte) in pci.busIdLegacy.iter_mut().zip(format!("0000:{bus:02X}:00.0").bytes())
-            {
-                *to = byte as c_char;
+            let legacy_bus_id = format!("0000:{bus:02X}:00.0");
+            for (slot, byte) in pci.busIdLegacy.iter_mut().zip(legacy_bus_id.bytes()) {
+                *slot = byte as c_char;
             }
             pci
         })
     }
-    fn nvmlDeviceGetMemoryInfo_v2(device: nvmlDevice_t, to: *mut nvmlMemory_v2_t) {
-        of(device, to, |gpu| nvmlMemory_v2_t {
+    fn nvmlDeviceGetMemoryInfo_v2(device: nvmlDevice_t, out: *mut nvmlMemory_v2_t) {
+        of(device, out, |gpu| nvmlMemory_v2_t {
             version: 0,
             total: gpu.memory,
             reserved: 0,
@@ -294,176 +324,185 @@ NOT_FOUND
             used: gpu.used,
         })
     }
-    fn nvmlDeviceGetMemoryInfo(device: nvmlDevice_t, to: *mut nvmlMemory_t) {
-        of(device, to, |gpu| nvmlMemory_t {
+    fn nvmlDeviceGetMemoryInfo(device: nvmlDevice_t, out: *mut nvmlMemory_t) {
+        of(device, out, |gpu| nvmlMemory_t {
             total: gpu.memory,
             free: gpu.memory.saturating_sub(gpu.used),
             used: gpu.used,
         })
     }
-    fn nvmlDeviceGetNumaNodeId(device: nvmlDevice_t, to: *mut c_uint) {
+    fn nvmlDeviceGetNumaNodeId(device: nvmlDevice_t, out: *mut c_uint) {
         match gpu(device) {
-            Ok(Gpu { numa: Some(node), .. }) => put(to, node),
+            Ok(Gpu { numa: Some(node), .. }) => put(out, node),
             Ok(_) => NOT_SUPPORTED,
-            Err(answer) => answer,
+            Err(code) => code,
         }
     }
-    fn nvmlDeviceGetGpuFabricInfo(device: nvmlDevice_t, to: *mut nvmlGpuFabricInfo_t) {
-        of(device, to, |_| {
-            nvmlGpuFabricInfo_t { clusterUuid: [0xab; 16], status: 0, cliqueId: 7, state: 3 }
+    fn nvmlDeviceGetGpuFabricInfo(device: nvmlDevice_t, out: *mut nvmlGpuFabricInfo_t) {
+        of(device, out, |_| nvmlGpuFabricInfo_t {
+            clusterUuid: [0xab; 16],
+            status: 0,
+            cliqueId: 7,
+            state: FABRIC_STATE_COMPLETED,
         })
     }
-    fn nvmlDeviceGetUtilizationRates(device: nvmlDevice_t, to: *mut nvmlUtilization_t) {
-        of(device, to, |gpu| {
-            let gpu = if gpu.pids.is_empty() { 0 } else { 90 };
-            nvmlUtilization_t { gpu, memory: 0 }
+    fn nvmlDeviceGetUtilizationRates(device: nvmlDevice_t, out: *mut nvmlUtilization_t) {
+        of(device, out, |gpu| {
+            let busy_percent = if gpu.pids.is_empty() { 0 } else { 90 };
+            nvmlUtilization_t { gpu: busy_percent, memory: 0 }
         })
     }
-    fn nvmlDeviceGetTemperature(device: nvmlDevice_t, _sensor: c_int, to: *mut c_uint) {
-        of(device, to, |_| 41)
+    fn nvmlDeviceGetTemperature(device: nvmlDevice_t, _sensor: c_int, out: *mut c_uint) {
+        of(device, out, |_| TEMPERATURE_CELSIUS)
     }
-    fn nvmlDeviceGetPowerUsage(device: nvmlDevice_t, to: *mut c_uint) { of(device, to, |_| 70_000) }
-    fn nvmlDeviceGetEnforcedPowerLimit(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |_| 700_000)
+    fn nvmlDeviceGetPowerUsage(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |_| POWER_USAGE_MILLIWATTS)
     }
-    fn nvmlDeviceGetClockInfo(device: nvmlDevice_t, _clock: c_uint, to: *mut c_uint) {
-        of(device, to, |_| 345)
+    fn nvmlDeviceGetEnforcedPowerLimit(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |_| POWER_LIMIT_MILLIWATTS)
     }
-    fn nvmlDeviceGetMaxClockInfo(device: nvmlDevice_t, _clock: c_uint, to: *mut c_uint) {
-        of(device, to, |_| 1_980)
+    fn nvmlDeviceGetClockInfo(device: nvmlDevice_t, _clock: c_uint, out: *mut c_uint) {
+        of(device, out, |_| CLOCK_MHZ)
     }
-    fn nvmlDeviceGetCurrentClocksThrottleReasons(device: nvmlDevice_t, to: *mut c_ulonglong) {
-        of(device, to, |gpu| gpu.throttle)
+    fn nvmlDeviceGetMaxClockInfo(device: nvmlDevice_t, _clock: c_uint, out: *mut c_uint) {
+        of(device, out, |_| CLOCK_MHZ_MAX)
     }
-    fn nvmlDeviceGetMigMode(device: nvmlDevice_t, now: *mut c_uint, next: *mut c_uint) {
+    fn nvmlDeviceGetCurrentClocksThrottleReasons(device: nvmlDevice_t, out: *mut c_ulonglong) {
+        of(device, out, |gpu| gpu.throttle)
+    }
+    fn nvmlDeviceGetMigMode(device: nvmlDevice_t, current: *mut c_uint, pending: *mut c_uint) {
         match gpu(device) {
-            Err(answer) => answer,
+            Err(code) => code,
             Ok(gpu) if gpu.mig.is_empty() => NOT_SUPPORTED,
-            Ok(_) => match put(now, 1) {
-                OK => put(next, 1),
-                answer => answer,
+            Ok(_) => match put(current, MODE_ENABLED) {
+                OK => put(pending, MODE_ENABLED),
+                code => code,
             }
         }
     }
-    fn nvmlDeviceGetMaxMigDeviceCount(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |_| 7)
+    fn nvmlDeviceGetMaxMigDeviceCount(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |_| MIG_INSTANCES_MAX)
     }
     fn nvmlDeviceGetMigDeviceHandleByIndex(
         device: nvmlDevice_t,
         index: c_uint,
-        to: *mut nvmlDevice_t,
+        out: *mut nvmlDevice_t,
     ) {
         match gpu(device) {
-            Err(answer) => answer,
+            Err(code) => code,
             Ok(gpu) => match gpu.instances().get(index as usize) {
-                Some(instance) => put(to, handle(&instance.uuid)),
+                Some(instance) => put(out, handle(&instance.uuid)),
                 None => NOT_FOUND,
             }
         }
     }
-    fn nvmlDeviceGetEccMode(device: nvmlDevice_t, now: *mut c_uint, next: *mut c_uint) {
-        match of(device, now, |_| 1) {
-            OK => put(next, 1),
-            answer => answer,
+    fn nvmlDeviceGetEccMode(device: nvmlDevice_t, current: *mut c_uint, pending: *mut c_uint) {
+        match of(device, current, |_| MODE_ENABLED) {
+            OK => put(pending, MODE_ENABLED),
+            code => code,
         }
     }
     fn nvmlDeviceGetTotalEccErrors(
         device: nvmlDevice_t,
-        kind: c_uint,
+        error_type: c_uint,
         _counter: c_uint,
-        to: *mut c_ulonglong,
+        out: *mut c_ulonglong,
     ) {
-        of(device, to, |gpu| if kind == 1 { gpu.uncorrected } else { 0 })
+        of(device, out, |gpu| {
+            if error_type == ERROR_TYPE_UNCORRECTED { gpu.uncorrected } else { 0 }
+        })
     }
-    fn nvmlDeviceGetRetiredPagesPendingStatus(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |gpu| gpu.pending.into())
+    fn nvmlDeviceGetRetiredPagesPendingStatus(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |gpu| gpu.pending.into())
     }
-    fn nvmlDeviceGetFieldValues(device: nvmlDevice_t, count: c_int, to: *mut nvmlFieldValue_t) {
+    fn nvmlDeviceGetFieldValues(device: nvmlDevice_t, count: c_int, out: *mut nvmlFieldValue_t) {
         match gpu(device) {
-            Ok(gpu) => fields(&gpu, count, to),
-            Err(answer) => answer,
+            Ok(gpu) => fields(&gpu, count, out),
+            Err(code) => code,
         }
     }
-    fn nvmlDeviceGetCurrPcieLinkWidth(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |gpu| gpu.width)
+    fn nvmlDeviceGetCurrPcieLinkWidth(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |gpu| gpu.width)
     }
-    fn nvmlDeviceGetMaxPcieLinkWidth(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |_| 16)
+    fn nvmlDeviceGetMaxPcieLinkWidth(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |_| PCIE_LANES_MAX)
     }
-    fn nvmlDeviceGetCurrPcieLinkGeneration(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |_| 5)
+    fn nvmlDeviceGetCurrPcieLinkGeneration(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |_| PCIE_GENERATION)
     }
-    fn nvmlDeviceGetMaxPcieLinkGeneration(device: nvmlDevice_t, to: *mut c_uint) {
-        of(device, to, |_| 5)
+    fn nvmlDeviceGetMaxPcieLinkGeneration(device: nvmlDevice_t, out: *mut c_uint) {
+        of(device, out, |_| PCIE_GENERATION)
     }
     fn nvmlDeviceGetTopologyCommonAncestor(
-        one: nvmlDevice_t,
-        _other: nvmlDevice_t,
-        to: *mut c_uint,
+        device: nvmlDevice_t,
+        _other_device: nvmlDevice_t,
+        out: *mut c_uint,
     ) {
-        of(one, to, |_| 20)
+        of(device, out, |_| TOPOLOGY_MULTIPLE_SWITCHES)
     }
     fn nvmlDeviceGetComputeRunningProcesses_v3(
         device: nvmlDevice_t,
         count: *mut c_uint,
-        to: *mut nvmlProcessInfo_t,
+        out: *mut nvmlProcessInfo_t,
     ) {
-        computing(device, count, to)
+        computing(device, count, out)
     }
     fn nvmlDeviceGetGraphicsRunningProcesses_v3(
         device: nvmlDevice_t,
         count: *mut c_uint,
-        to: *mut nvmlProcessInfo_t,
+        out: *mut nvmlProcessInfo_t,
     ) {
-        drawing(device, count, to)
+        drawing(device, count, out)
     }
     fn nvmlDeviceGetComputeRunningProcesses_v2(
         device: nvmlDevice_t,
         count: *mut c_uint,
-        to: *mut nvmlProcessInfo_t,
+        out: *mut nvmlProcessInfo_t,
     ) {
-        computing(device, count, to)
+        computing(device, count, out)
     }
     fn nvmlDeviceGetGraphicsRunningProcesses_v2(
         device: nvmlDevice_t,
         count: *mut c_uint,
-        to: *mut nvmlProcessInfo_t,
+        out: *mut nvmlProcessInfo_t,
     ) {
-        drawing(device, count, to)
+        drawing(device, count, out)
     }
-    fn nvmlDeviceGetSupportedEventTypes(device: nvmlDevice_t, to: *mut c_ulonglong) {
-        of(device, to, |_| XID)
+    fn nvmlDeviceGetSupportedEventTypes(device: nvmlDevice_t, out: *mut c_ulonglong) {
+        of(device, out, |_| XID)
     }
-    fn nvmlEventSetCreate(to: *mut nvmlEventSet_t) {
+    fn nvmlEventSetCreate(out: *mut nvmlEventSet_t) {
         known().registered.clear();
-        put(to, 1 as nvmlEventSet_t)
+        // There is only one event set, so any non-null handle will do.
+        put(out, 1 as nvmlEventSet_t)
     }
     fn nvmlEventSetFree(_set: nvmlEventSet_t) { OK }
     fn nvmlDeviceRegisterEvents(device: nvmlDevice_t, _types: c_ulonglong, _set: nvmlEventSet_t) {
         match gpu(device) {
-            Err(answer) => answer,
+            Err(code) => code,
             Ok(gpu) => {
-                // Errors of before are not told.
-                let old = gpu.xids.iter().map(|(nth, _)| (gpu.uuid.clone(), *nth));
-                let known = &mut *known();
-                known.told.extend(old);
-                known.registered.insert(gpu.uuid);
+                // XIDs that were raised before the registration are not delivered.
+                let earlier_xids =
+                    gpu.xids.iter().map(|(sequence, _)| (gpu.uuid.clone(), *sequence));
+                let state = &mut *known();
+                state.told.extend(earlier_xids);
+                state.registered.insert(gpu.uuid);
                 OK
             }
         }
     }
-    fn nvmlEventSetWait_v2(_set: nvmlEventSet_t, to: *mut nvmlEventData_t, timeout_ms: c_uint) {
+    fn nvmlEventSetWait_v2(_set: nvmlEventSet_t, out: *mut nvmlEventData_t, timeout_ms: c_uint) {
         script::note_listener();
-        let end = Instant::now() + Duration::from_millis(timeout_ms.into());
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
         loop {
             for gpu in script::gpus() {
-                // The call ends for all that were registered when one of them is lost.
+                // The wait fails as soon as any registered GPU is lost.
                 if gpu.lost && known().registered.contains(&gpu.uuid) {
                     return LOST;
                 }
-                for (nth, xid) in &gpu.xids {
-                    if known().told.insert((gpu.uuid.clone(), *nth)) {
-                        return put(to, nvmlEventData_t {
+                for (sequence, xid) in &gpu.xids {
+                    if known().told.insert((gpu.uuid.clone(), *sequence)) {
+                        return put(out, nvmlEventData_t {
                             device: handle(&gpu.uuid),
                             eventType: XID,
                             eventData: (*xid).into(),
@@ -473,7 +512,7 @@ NOT_FOUND
                     }
                 }
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return TIMEOUT;
             }
             sleep(LOOK);
@@ -481,9 +520,9 @@ NOT_FOUND
     }
 }
 
-/// What an answer means.
+/// Describes a return code. The fake has one text for all codes.
 // SAFETY: no other function of the process has this name.
 #[unsafe(no_mangle)]
-pub extern "C" fn nvmlErrorString(_answer: Answer) -> *const c_char {
+pub extern "C" fn nvmlErrorString(_code: Answer) -> *const c_char {
     c"an error of the stand-in".as_ptr()
 }

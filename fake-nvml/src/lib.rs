@@ -1,14 +1,14 @@
-//! A stand-in for `libnvidia-ml.so.1`, NVIDIA's library about GPUs, for tests on machines without
-//! one. It is loaded exactly as the real one: a file of that name in `LD_LIBRARY_PATH`.
+//! A fake of `libnvidia-ml.so.1`, the NVIDIA Management Library (NVML), for tests on hosts without
+//! GPUs. It is loaded exactly like the real library: as a file of that name in `LD_LIBRARY_PATH`.
 //!
-//! A file says what there is, and is read again at every call, so that a test can change it under
-//! a running agent: `YARD_FAKE_NVML=FILE`. Without it there are no GPUs. [`Script`] writes such
-//! files.
+//! `YARD_FAKE_NVML=FILE` names the *script*, a text file that describes the fake GPUs. Every call
+//! reads the script again, so a test can change it while an agent runs. Without the variable there
+//! are no GPUs. [`Script`] writes such files.
 //!
-//! **Invariant:** `unsafe` stands in the one module of what the library exports, since a C
-//! interface passes pointers. Nothing but tests links or loads this crate.
+//! **Invariant:** only the module `exports` has `unsafe` code, which it needs because the C API
+//! passes pointers. Only tests link or load this crate.
 #![deny(unsafe_code)]
-// The names are those of the interface.
+// The exported functions must have NVML's names.
 #![allow(non_snake_case)]
 
 mod exports;

@@ -1,53 +1,53 @@
-//! What there is: a line for each GPU, of words `key=value`.
+//! The script: a text file that describes the fake GPUs, each on one line of `key=value` pairs.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A GPU of a script. Displays as its line, and is read from it.
+/// One fake GPU: a line of the script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gpu {
-    /// Its UUID.
+    /// The UUID, such as `GPU-00000000-...`.
     pub uuid: String,
-    /// Its name; no spaces in the file.
+    /// The product name. The script stores its spaces as underscores.
     pub name: String,
-    /// Memory in bytes.
+    /// The size of the GPU's memory.
     pub memory: u64,
-    /// Of it in use.
+    /// The amount of that memory that is in use.
     pub used: u64,
-    /// Errors of memory that were not corrected.
+    /// The number of uncorrected ECC errors.
     pub uncorrected: u64,
-    /// Whether pages of memory wait for a reset to be retired.
+    /// Whether memory pages will be retired at the next reset.
     pub pending: bool,
-    /// Rows of memory that others are to take the place of: 1 waits for a reset, 2 failed.
+    /// The state of memory row remapping. 0: none is needed; 1: pending until a reset; 2: failed.
     pub remap: u32,
-    /// What the driver says that it needs, as NVML numbers it.
+    /// The recovery action that the driver recommends, as an `nvmlDeviceGpuRecoveryAction_t`.
     pub recovery: u32,
-    /// Bits of what limits its clocks, as NVML has them.
+    /// NVML's bit mask of the reasons why the clocks are throttled.
     pub throttle: u64,
-    /// Lanes of its PCI link.
+    /// The current width of the PCIe link, in lanes.
     pub width: u32,
-    /// The NUMA node that its memory is; none: its memory is its own.
+    /// The NUMA node as which the host sees the GPU's memory; `None` for a discrete GPU.
     pub numa: Option<u32>,
-    /// Whether every call about it says that it is lost.
+    /// Whether every call about this GPU fails with `NVML_ERROR_GPU_IS_LOST`.
     pub lost: bool,
-    /// Whether every call about it waits until this ends.
+    /// Whether every call about this GPU blocks until the flag is cleared.
     pub hang: bool,
-    /// Profiles of the MIG instances that it is split into; none: it is whole.
+    /// The profile of each MIG instance, such as `1g.10gb`. Empty if MIG is disabled.
     pub mig: Vec<String>,
-    /// Processes on it.
+    /// The compute processes that run on this GPU.
     pub pids: Vec<u32>,
-    /// Errors that it reports: a number that rises, and the XID.
+    /// The XID errors that this GPU has raised, as (sequence number, XID).
     pub xids: Vec<(u32, u32)>,
 }
 
 impl Gpu {
-    /// A GPU of 80 GiB that is well.
+    /// A healthy H100 with 80 GiB, whose UUID ends in `index`.
     #[must_use]
-    pub fn new(number: u32) -> Gpu {
+    pub fn new(index: u32) -> Gpu {
         Gpu {
-            uuid: format!("GPU-00000000-0000-0000-0000-{number:012}"),
+            uuid: format!("GPU-00000000-0000-0000-0000-{index:012}"),
             name: "NVIDIA H100 80GB HBM3".into(),
             memory: 80 << 30,
             used: 0,
@@ -66,13 +66,15 @@ impl Gpu {
         }
     }
 
-    /// Its MIG instances, as GPUs of their own. Nothing runs on them.
+    /// The MIG instances, each as a separate GPU without processes.
     #[must_use]
     pub fn instances(&self) -> Vec<Gpu> {
-        let instance = |(at, profile): (usize, &String)| {
-            let gib = profile.split(['.', 'g']).nth(2).and_then(|gib| gib.parse::<u64>().ok());
+        let to_instance = |(index, profile): (usize, &String)| {
+            // The memory size is the 10 of a profile such as `1g.10gb`.
+            let gib =
+                profile.split(['.', 'g']).nth(2).and_then(|digits| digits.parse::<u64>().ok());
             Gpu {
-                uuid: format!("{}-{at}", self.uuid.replacen("GPU", "MIG", 1)),
+                uuid: format!("{}-{index}", self.uuid.replacen("GPU", "MIG", 1)),
                 name: format!("{} MIG {profile}", self.name),
                 memory: gib.unwrap_or(1) << 30,
                 used: 0,
@@ -81,13 +83,13 @@ impl Gpu {
                 ..self.clone()
             }
         };
-        self.mig.iter().enumerate().map(instance).collect()
+        self.mig.iter().enumerate().map(to_instance).collect()
     }
 
     fn read(line: &str) -> Gpu {
         let mut gpu = Gpu::new(0);
-        for word in line.split_whitespace() {
-            let Some((key, value)) = word.split_once('=') else { continue };
+        for pair_text in line.split_whitespace() {
+            let Some((key, value)) = pair_text.split_once('=') else { continue };
             let number = value.parse::<u64>().unwrap_or(0);
             match key {
                 "uuid" => gpu.uuid = value.into(),
@@ -115,7 +117,7 @@ impl Gpu {
     fn line(&self) -> String {
         let name = self.name.replace(' ', "_");
         let mut line = format!("uuid={} name={name} memory={}", self.uuid, self.memory);
-        let numbers = [
+        let numeric_fields = [
             ("used", self.used),
             ("uncorrected", self.uncorrected),
             ("pending", self.pending.into()),
@@ -126,167 +128,178 @@ impl Gpu {
             ("lost", self.lost.into()),
             ("hang", self.hang.into()),
         ];
-        for (key, value) in numbers {
-            // Writing to memory does not fail.
+        for (key, value) in numeric_fields {
+            // Writing to a string cannot fail.
             let _ = write!(line, " {key}={value}");
         }
         let pids: Vec<String> = self.pids.iter().map(u32::to_string).collect();
-        let xids: Vec<String> = self.xids.iter().map(|(nth, xid)| format!("{nth}:{xid}")).collect();
+        let xids: Vec<String> =
+            self.xids.iter().map(|(sequence, xid)| format!("{sequence}:{xid}")).collect();
         let pids = pids.join(",");
         let xids = xids.join(",");
         let mig = self.mig.join(",");
         let _ = write!(line, " mig={mig} pids={pids} xids={xids}");
-        if let Some(node) = self.numa {
-            let _ = write!(line, " numa={node}");
+        if let Some(numa_node) = self.numa {
+            let _ = write!(line, " numa={numa_node}");
         }
         line
     }
 }
 
 fn list(value: &str) -> impl Iterator<Item = &str> {
-    value.split(',').filter(|one| !one.is_empty())
+    value.split(',').filter(|entry| !entry.is_empty())
 }
 
+/// Parses `SEQUENCE:XID`.
 fn pair(text: &str) -> Option<(u32, u32)> {
-    let (nth, xid) = text.split_once(':')?;
-    Some((nth.parse().ok()?, xid.parse().ok()?))
+    let (sequence, xid) = text.split_once(':')?;
+    Some((sequence.parse().ok()?, xid.parse().ok()?))
 }
 
-/// Copies the library without some of its functions, as an earlier driver has it. Their names are
-/// overwritten, so nobody who asks for them finds them.
+/// Copies the library without some of its functions, to imitate an older driver. Their symbol names
+/// are overwritten, so `dlsym` does not find them.
 ///
 /// # Errors
-/// If it cannot be read or written, or has no such function.
-pub fn copy_without(library: &Path, functions: &[&str], to: &Path) -> io::Result<()> {
+/// If the library cannot be read or written, or lacks one of the functions.
+pub fn copy_without(library: &Path, functions: &[&str], destination: &Path) -> io::Result<()> {
     let mut bytes = fs::read(library)?;
     for function in functions {
-        let name = [function.as_bytes(), &[0]].concat();
-        let places: Vec<usize> = bytes
-            .windows(name.len())
+        let symbol = [function.as_bytes(), &[0]].concat();
+        let offsets: Vec<usize> = bytes
+            .windows(symbol.len())
             .enumerate()
-            .filter_map(|(at, window)| (window == name).then_some(at))
+            .filter_map(|(offset, window)| (window == symbol).then_some(offset))
             .collect();
-        if places.is_empty() {
+        if offsets.is_empty() {
             return Err(io::Error::other(format!("there is no {function}")));
         }
-        places.into_iter().for_each(|at| bytes[at] = b'-');
+        offsets.into_iter().for_each(|offset| bytes[offset] = b'-');
     }
-    fs::write(to, bytes)
+    fs::write(destination, bytes)
 }
 
-/// A file of GPUs, as a test writes it.
+/// A test's handle to a script: the description of the GPUs, and the file that stores it.
 #[derive(Clone, Debug)]
 pub struct Script {
     path: PathBuf,
     /// The GPUs.
     pub gpus: Vec<Gpu>,
-    /// Whether the driver is there; without it the library is alone.
+    /// Whether the kernel driver is loaded. Without it, the library fails to initialize.
     pub driver: bool,
 }
 
 impl Script {
-    /// So many GPUs that are well, in a new file.
+    /// Writes a new script with `gpu_count` healthy GPUs.
     ///
     /// # Errors
-    /// If it cannot be written.
-    pub fn new(path: &Path, count: u32) -> io::Result<Script> {
-        let gpus = (0..count).map(Gpu::new).collect();
+    /// If the file cannot be written.
+    pub fn new(path: &Path, gpu_count: u32) -> io::Result<Script> {
+        let gpus = (0..gpu_count).map(Gpu::new).collect();
         let script = Script { path: path.into(), gpus, driver: true };
         script.write()?;
         Ok(script)
     }
 
-    /// Writes the file anew, as one step.
+    /// Replaces the file atomically.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the file cannot be written.
     pub fn write(&self) -> io::Result<()> {
         let mut lines: Vec<String> = self.gpus.iter().map(Gpu::line).collect();
         if !self.driver {
             lines.push(NO_DRIVER.into());
         }
-        let part = self.path.with_extension("part");
-        fs::write(&part, lines.join("\n") + "\n")?;
-        fs::rename(part, &self.path)
+        let temporary_path = self.path.with_extension("part");
+        fs::write(&temporary_path, lines.join("\n") + "\n")?;
+        fs::rename(temporary_path, &self.path)
     }
 
-    /// Changes GPUs and writes the file.
+    /// Applies `change` to the GPUs, and writes the file.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the file cannot be written.
     pub fn change(&mut self, change: impl FnOnce(&mut Vec<Gpu>)) -> io::Result<()> {
         change(&mut self.gpus);
         self.write()
     }
 
-    /// A GPU reports an error.
+    /// Makes a GPU report an XID error.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn raise(&mut self, gpu: usize, xid: u32) -> io::Result<()> {
-        let all = self.gpus.iter().flat_map(|gpu| &gpu.xids);
-        let nth = all.map(|(nth, _)| nth).max().map_or(1, |last| last + 1);
-        self.gpus[gpu].xids.push((nth, xid));
+    pub fn raise(&mut self, gpu_index: usize, xid: u32) -> io::Result<()> {
+        let raised_xids = self.gpus.iter().flat_map(|gpu| &gpu.xids);
+        let last_sequence = raised_xids.map(|(sequence, _)| sequence).max();
+        let sequence = last_sequence.map_or(1, |last_sequence| last_sequence + 1);
+        self.gpus[gpu_index].xids.push((sequence, xid));
         self.write()
     }
 
-    /// Resets a GPU, as `nvidia-smi --gpu-reset` does: what it needed is done.
+    /// Resets a GPU, as `nvidia-smi --gpu-reset` does. This clears its memory errors and its
+    /// recovery action.
     ///
     /// # Errors
-    /// If somebody uses the library, who then has the GPU open; or if the file cannot be written.
-    pub fn reset(&mut self, gpu: usize) -> io::Result<()> {
-        let device = File::create(device(&self.path))?;
-        device.try_lock().map_err(|_| io::Error::other("the GPU is in use by another client"))?;
-        let gpu = &mut self.gpus[gpu];
-        (gpu.remap, gpu.recovery, gpu.pending, gpu.uncorrected) = (0, 0, false, 0);
+    /// If a process has the library initialized, and so has the GPU open; or if the file cannot be
+    /// written.
+    pub fn reset(&mut self, gpu_index: usize) -> io::Result<()> {
+        let device_file = File::create(device(&self.path))?;
+        device_file
+            .try_lock()
+            .map_err(|_| io::Error::other("the GPU is in use by another client"))?;
+        let gpu = &mut self.gpus[gpu_index];
+        gpu.remap = 0;
+        gpu.recovery = 0;
+        gpu.pending = false;
+        gpu.uncorrected = 0;
         self.write()
     }
 
-    /// Whether somebody has waited for errors.
+    /// Whether any process has waited for XID events since the script was created.
     #[must_use]
     pub fn is_listened_to(&self) -> bool {
         listening(&self.path).exists()
     }
 }
 
-/// The line of a machine without a driver.
+/// The line of a script that means that the kernel driver is not loaded.
 const NO_DRIVER: &str = "#no-driver";
 
-/// Whether the driver is there.
+/// Whether the script has the kernel driver loaded.
 pub(crate) fn has_driver() -> bool {
     let text = path().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
     !text.lines().any(|line| line == NO_DRIVER)
 }
 
-/// What stands for the device files: whoever uses the library has it open, and locked.
-fn device(path: &Path) -> PathBuf {
-    path.with_extension("device")
+/// The file that imitates `/dev/nvidia*`. Each process that has initialized the library holds a
+/// shared lock on it.
+fn device(script_path: &Path) -> PathBuf {
+    script_path.with_extension("device")
 }
 
-/// Opens the device files.
+/// Opens the fake device file, and takes a shared lock on it.
 pub(crate) fn open_devices() -> Option<File> {
     let file = File::create(device(&path()?)).ok()?;
     file.lock_shared().ok()?;
     Some(file)
 }
 
-/// Where it is noted that somebody waits for errors.
-fn listening(path: &Path) -> PathBuf {
-    path.with_extension("listening")
+/// The marker file that is created when a process waits for XID events.
+fn listening(script_path: &Path) -> PathBuf {
+    script_path.with_extension("listening")
 }
 
 fn path() -> Option<PathBuf> {
     std::env::var_os("YARD_FAKE_NVML").map(PathBuf::from)
 }
 
-/// The GPUs that there are now.
+/// Reads the current GPUs from the script.
 pub(crate) fn gpus() -> Vec<Gpu> {
     let text = path().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     lines.filter(|line| !line.starts_with('#')).map(Gpu::read).collect()
 }
 
-/// Notes that somebody waits for errors.
+/// Records that a process waits for XID events.
 pub(crate) fn note_listener() {
     if let Some(path) = path() {
         let _ = fs::write(listening(&path), "");
@@ -300,8 +313,11 @@ mod tests {
     #[test]
     fn a_line_reads_back() {
         let mut gpu = Gpu::new(3);
-        (gpu.used, gpu.hang, gpu.pids) = (7, true, vec![1, 2]);
-        (gpu.xids, gpu.numa) = (vec![(1, 79)], Some(2));
+        gpu.used = 7;
+        gpu.hang = true;
+        gpu.pids = vec![1, 2];
+        gpu.xids = vec![(1, 79)];
+        gpu.numa = Some(2);
         assert_eq!(Gpu::read(&gpu.line()), gpu);
         assert_eq!(Gpu::read("uuid=a what=ever x"), Gpu { uuid: "a".into(), ..Gpu::new(0) });
     }
