@@ -1,4 +1,4 @@
-//! `yard pool check` on AWS. It reads, and makes dry runs.
+//! `yard pool check` on AWS. It makes only read calls and dry runs.
 
 use super::request::{self, Form};
 use super::response::{Subnet, code};
@@ -19,10 +19,11 @@ impl Aws {
         image.iter().for_each(|image| report.pass("image", &image.name));
         for vm in vms {
             let shape = &vm.offering.shape;
-            let Some(kind) = report.require("shape", self.instance_type(shape).await) else {
+            let Some(instance_type) = report.require("shape", self.instance_type(shape).await)
+            else {
                 continue;
             };
-            if kind.network_info.efa_info.maximum_efa_interfaces > 0 && !settings.efa {
+            if instance_type.network_info.efa_info.maximum_efa_interfaces > 0 && !settings.efa {
                 report.warn(
                     "placement",
                     format!("{shape} has EFA, which gangs use only with efa = true"),
@@ -33,16 +34,8 @@ impl Aws {
                     Ok(quota) => {
                         let name = quota["QuotaName"].text();
                         let limit = quota["Value"].number();
-                        report.quota(
-                            pool,
-                            vm,
-                            Quota {
-                                name,
-                                limit,
-                                used: None,
-                                per_vm: kind.v_cpu_info.default_v_cpus as f64,
-                            },
-                        );
+                        let per_vm = instance_type.v_cpu_info.default_v_cpus as f64;
+                        report.quota(pool, vm, Quota { name, limit, used: None, per_vm });
                     }
                     Err(error) => report.warn("quota", format!("not checked: {}", error.message)),
                 }
@@ -50,17 +43,20 @@ impl Aws {
             let Some(subnet) = report.require("subnet", self.subnet(vm).await) else { continue };
             self.check_subnet(pool, shape, &subnet, report).await;
             let Some(image) = &image else { continue };
-            let form = request::run_instances(vm, settings, image, &subnet, &kind);
+            let form = request::run_instances(vm, settings, image, &subnet, &instance_type);
             if let Some(form) = report.require("settings", form) {
                 report.record("permissions", self.dry_run(form).await);
             }
         }
     }
 
+    /// Checks that a `RunInstances` call would be permitted, and returns the message of the
+    /// finding.
     async fn dry_run(&self, mut form: Form) -> Result<String, ProviderError> {
         form.set("DryRun", true);
         form.0.remove("ClientToken");
         match self.call("RunInstances", form).await {
+            // EC2 reports a successful dry run as the error `DryRunOperation`.
             Err(error) if code(&error) != "DryRunOperation" => Err(error),
             _ => {
                 Ok("may launch instances; only `yard provider test` can verify termination".into())
@@ -76,33 +72,36 @@ impl Aws {
         report: &mut Report,
     ) {
         let zone = &subnet.availability_zone;
-        let free = subnet.available_ip_address_count;
-        let found =
-            format!("{}: {} in {zone}, {free} free addresses", subnet.subnet_id, subnet.cidr_block);
-        if free.saturating_add(pool.machines) < pool.settings.max {
-            report.warn("subnet", format!("{found}; the pool's maximum is {}", pool.settings.max))
+        let free_addresses = subnet.available_ip_address_count;
+        let summary = format!(
+            "{}: {} in {zone}, {free_addresses} free addresses",
+            subnet.subnet_id, subnet.cidr_block
+        );
+        if free_addresses.saturating_add(pool.machines) < pool.settings.max {
+            report.warn("subnet", format!("{summary}; the pool's maximum is {}", pool.settings.max))
         } else {
-            report.pass("subnet", found)
+            report.pass("subnet", summary)
         }
         let form = Form::of(&[
             ("LocationType", "availability-zone"),
             ("Filter.1.Name", "instance-type"),
             ("Filter.1.Value.1", shape),
         ]);
-        let answer =
-            report.require("shape", self.call("DescribeInstanceTypeOfferings", form).await);
-        if answer.is_some_and(|it| {
-            it.instance_type_offering_set.item.iter().all(|it| it.location != *zone)
-        }) {
+        let result = self.call("DescribeInstanceTypeOfferings", form).await;
+        let Some(offerings) = report.require("shape", result) else { return };
+        let offerings = &offerings.instance_type_offering_set.item;
+        if offerings.iter().all(|offering| offering.location != *zone) {
             report.fail("shape", format!("{shape} is not offered in {zone}"));
         }
     }
 
+    /// Fetches the vCPU quota that applies to the VM's instance family and capacity type.
     async fn quota(&self, vm: &NewVm) -> Result<Value, ProviderError> {
         let endpoint =
             self.settings.quotas.as_ref().ok_or_else(|| invalid("set aws.quotas_endpoint"))?;
         let shape = &vm.offering.shape;
-        let (on_demand, spot) = match shape.split(|c: char| !c.is_alphabetic()).next() {
+        let family = shape.split(|c: char| !c.is_alphabetic()).next();
+        let (on_demand_code, spot_code) = match family {
             Some("p") => ("L-417A185B", "L-7212CCBC"),
             Some("g" | "gr" | "vt") => ("L-DB2E81BA", "L-3819A6DF"),
             Some("a" | "c" | "d" | "h" | "i" | "m" | "r" | "t" | "z") => {
@@ -110,8 +109,8 @@ impl Aws {
             }
             _ => return Err(invalid(format!("see Service Quotas for the family of {shape}"))),
         };
-        let quota = if vm.capacity == Capacity::Spot { spot } else { on_demand };
-        let post = Post {
+        let quota_code = if vm.capacity == Capacity::Spot { spot_code } else { on_demand_code };
+        let request = Post {
             endpoint,
             service: "servicequotas",
             action: "GetServiceQuota",
@@ -119,13 +118,15 @@ impl Aws {
                 ("content-type", "application/x-amz-json-1.1"),
                 ("x-amz-target", "ServiceQuotasV20190624.GetServiceQuota"),
             ],
-            body: json!({"ServiceCode": "ec2", "QuotaCode": quota}).to_string(),
+            body: json!({"ServiceCode": "ec2", "QuotaCode": quota_code}).to_string(),
         };
-        let response = self.post(&self.credential().await?, post).await?;
-        let answer = response.json();
-        match (answer.get("Quota"), answer["__type"].as_str()) {
+        let response = self.post(&self.credential().await?, request).await?;
+        let body = response.json();
+        match (body.get("Quota"), body["__type"].as_str()) {
             (Some(quota), _) => Ok(quota.clone()),
-            (None, Some(code)) => Err(invalid(format!("{code}: {}", answer["Message"].text()))),
+            (None, Some(error_code)) => {
+                Err(invalid(format!("{error_code}: {}", body["Message"].text())))
+            }
             (None, None) => Err(response.unexpected("GetServiceQuota")),
         }
     }

@@ -1,7 +1,7 @@
 //! AWS credentials, and Signature Version 4.
 
 use crate::cloud::http::Http;
-use crate::cloud::settings::{self, Endpoint};
+use crate::cloud::settings::{self, MetadataEndpoint};
 use crate::cloud::{Json, read_secret, sha256};
 use crate::error::invalid;
 use reqsign_aws_v4::{Credential, RequestSigner};
@@ -14,12 +14,16 @@ use std::time::Duration;
 use yard_core::provision::ProviderError;
 use yard_runtime::config::Section;
 
-/// The credentials of a role are replaced at least five minutes before they expire.
+/// How long fetched credentials are cached. AWS rotates those of a role at least five minutes
+/// before they expire, so cached ones remain valid.
 const LIFETIME: Duration = Duration::from_secs(60);
 
+/// Where the provider gets its AWS credentials.
 #[derive(Clone, Debug)]
 pub(super) enum Credentials {
-    InstanceRole(Endpoint<true>),
+    /// The role of the instance on which the provider runs, from the metadata service.
+    InstanceRole(MetadataEndpoint),
+    /// A profile of a file in the format of `~/.aws/credentials`.
     Keys { file: PathBuf, profile: String },
 }
 
@@ -28,12 +32,13 @@ impl Credentials {
         settings::credentials(
             section,
             [
-                ("instance-role", |it| {
-                    settings::metadata_endpoint(it).map(Credentials::InstanceRole)
+                ("instance-role", |section| {
+                    settings::metadata_endpoint(section).map(Credentials::InstanceRole)
                 }),
-                ("keys", |it| {
-                    let profile = it.value("profile", "default".into(), "the name of a profile");
-                    let file = it.required(
+                ("keys", |section| {
+                    let profile =
+                        section.value("profile", "default".into(), "the name of a profile");
+                    let file = section.required(
                         "credentials_file",
                         "the path of a file like ~/.aws/credentials",
                     )?;
@@ -43,9 +48,12 @@ impl Credentials {
         )
     }
 
+    /// Returns current credentials, and how long they may be cached.
     pub(super) async fn fetch(&self, http: &Http) -> Result<(Credential, Duration), ProviderError> {
         let credential = match self {
-            Credentials::InstanceRole(metadata) => instance_role(http, metadata).await?,
+            Credentials::InstanceRole(metadata_endpoint) => {
+                instance_role(http, metadata_endpoint).await?
+            }
             Credentials::Keys { file, profile } => keys(file, profile)?,
         };
         Ok((credential, LIFETIME))
@@ -53,25 +61,25 @@ impl Credentials {
 }
 
 pub(super) fn keys(file: &Path, profile: &str) -> Result<Credential, ProviderError> {
-    let parsed = ini::Ini::load_from_str_noescape(&read_secret(file)?).unwrap_or_default();
-    let get = |key: &str| {
-        let value = parsed.get_from(Some(profile), key).map(String::from);
+    let ini_file = ini::Ini::load_from_str_noescape(&read_secret(file)?).unwrap_or_default();
+    let get_value = |key: &str| {
+        let value = ini_file.get_from(Some(profile), key).map(String::from);
         value.ok_or_else(|| {
             invalid(format!("{} has no line `{key} = ...` below [{profile}]", file.display()))
         })
     };
     Ok(Credential {
-        access_key_id: get("aws_access_key_id")?,
-        secret_access_key: get("aws_secret_access_key")?,
-        session_token: get("aws_session_token").ok(),
+        access_key_id: get_value("aws_access_key_id")?,
+        secret_access_key: get_value("aws_secret_access_key")?,
+        session_token: get_value("aws_session_token").ok(),
         expires_in: None,
     })
 }
 
-/// Asks version 2 of the instance metadata service.
+/// Fetches the credentials of the instance role from the instance metadata service (IMDSv2).
 async fn instance_role(
     http: &Http,
-    metadata: &Endpoint<true>,
+    metadata_endpoint: &MetadataEndpoint,
 ) -> Result<Credential, ProviderError> {
     const OPERATION: &str = "getting the credentials of the instance role";
     let send = async |request: RequestBuilder| {
@@ -82,31 +90,33 @@ async fn instance_role(
             Err(response.unexpected(OPERATION))
         }
     };
-    let request = http.request(Method::PUT, metadata.url("latest/api/token", &[]));
-    let token = send(request.header("x-aws-ec2-metadata-token-ttl-seconds", 60)).await?.body;
-    let get = |role: &str| {
-        let mut url = metadata.url("latest/meta-data/iam/security-credentials", &[]);
+    let request = http.request(Method::PUT, metadata_endpoint.url("latest/api/token", &[]));
+    let metadata_token =
+        send(request.header("x-aws-ec2-metadata-token-ttl-seconds", 60)).await?.body;
+    let role_request = |role: &str| {
+        let mut url = metadata_endpoint.url("latest/meta-data/iam/security-credentials", &[]);
         url.set_path(&format!("{}/{role}", url.path()));
-        http.request(Method::GET, url).header("x-aws-ec2-metadata-token", &token)
+        http.request(Method::GET, url).header("x-aws-ec2-metadata-token", &metadata_token)
     };
-    let role = send(get("")).await?.body;
-    let found = send(get(role.trim())).await?.json();
-    if found["Code"] != "Success" {
+    // Without a role, the path lists the name of the instance's role.
+    let role = send(role_request("")).await?.body;
+    let body = send(role_request(role.trim())).await?.json();
+    if body["Code"] != "Success" {
         return Err(invalid(format!(
             "{OPERATION}: {}: {}",
-            found["Code"].text(),
-            found["Message"].text()
+            body["Code"].text(),
+            body["Message"].text()
         )));
     }
     Ok(Credential {
-        access_key_id: found["AccessKeyId"].text().into(),
-        secret_access_key: found["SecretAccessKey"].text().into(),
-        session_token: Some(found["Token"].text().into()),
+        access_key_id: body["AccessKeyId"].text().into(),
+        secret_access_key: body["SecretAccessKey"].text().into(),
+        session_token: Some(body["Token"].text().into()),
         expires_in: None,
     })
 }
 
-/// The headers of a signed `POST`.
+/// Signs a `POST` request, and returns all of its headers.
 pub(super) async fn sign(
     signer: &RequestSigner,
     credential: &Credential,
@@ -114,20 +124,22 @@ pub(super) async fn sign(
     headers: &[(&str, &str)],
     body: &str,
 ) -> Result<HeaderMap, ProviderError> {
-    let failed = |error: &dyn std::error::Error| invalid(format!("cannot sign a request: {error}"));
+    let signing_error =
+        |error: &dyn std::error::Error| invalid(format!("cannot sign a request: {error}"));
     // Without this header, the signer leaves the body unsigned, which only S3 accepts.
     let request = http::Request::post(url.as_str()).header("x-amz-content-sha256", sha256(body));
     let request =
         headers.iter().fold(request, |request, (key, value)| request.header(*key, *value));
-    let (mut parts, ()) = request.body(()).map_err(|error| failed(&error))?.into_parts();
+    let (mut parts, ()) = request.body(()).map_err(|error| signing_error(&error))?.into_parts();
     let context = Context::new().with_crypto(Ring);
     signer
         .sign_request(&context, &mut parts, Some(credential), None)
         .await
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| signing_error(&error))?;
     Ok(parts.headers)
 }
 
+/// Implements the signer's hash functions with `ring`.
 #[derive(Debug)]
 struct Ring;
 

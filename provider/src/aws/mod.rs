@@ -1,11 +1,12 @@
 //! The `aws` driver: EC2 instances in one region.
 //!
 //! - `settings`, `credentials`: the configuration, keys and signatures
-//! - `request`, `response`: what is sent, and what the answers mean
+//! - `request`, `response`: building requests, and parsing responses
 //! - `check`: `yard pool check`
 //!
-//! EC2 chooses the ID of an instance, so it is found by its tags, and a client token makes its
-//! creation idempotent. It is gone when it is `terminated`, or still unknown after `visibility_ms`.
+//! EC2 chooses the ID of an instance, so the driver finds an instance by its tags, and a client
+//! token makes its creation idempotent. An instance counts as deleted when it is `terminated`, or
+//! when EC2 still does not list it after `visibility_ms`.
 
 mod check;
 mod credentials;
@@ -24,7 +25,7 @@ use crate::error::{invalid, transient};
 use credentials::Credentials;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use request::Form;
-use response::{Answer, Image, Instance, InstanceType, Subnet, code};
+use response::{Image, Instance, InstanceType, ResponseBody, Subnet, code};
 use settings::Settings;
 use std::sync::Arc;
 use yard_autoscaler::reconcile;
@@ -32,12 +33,14 @@ use yard_common::id::ClusterId;
 use yard_core::provision::{PoolCheck, ProviderError, Resources};
 use yard_runtime::config::Section;
 
+/// Reads the table `[aws]`.
 pub(crate) fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)?))
 }
 
 impl DriverSettings for Settings {
     fn open(&self, _: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
+        // Fail at startup if the key file is unusable.
         if let Credentials::Keys { file, profile } = &self.credentials {
             credentials::keys(file, profile)?;
         }
@@ -78,7 +81,7 @@ struct Aws {
     credential: Cache<Credential>,
 }
 
-/// A request to an AWS service.
+/// A `POST` request to an AWS service, before it is signed.
 struct Post<'a> {
     endpoint: &'a Endpoint,
     service: &'a str,
@@ -88,18 +91,20 @@ struct Post<'a> {
 }
 
 impl Aws {
-    /// Credentials of the configured account. With those of another, every VM would seem gone.
+    /// The cached credentials. New ones must belong to the configured account: with those of
+    /// another account, every VM would appear to be deleted.
     async fn credential(&self) -> Result<Credential, ProviderError> {
         let fetch = async {
-            let fetched = self.settings.credentials.fetch(&self.http).await?;
+            let (credential, lifetime) = self.settings.credentials.fetch(&self.http).await?;
             let form = Form::of(&[
                 ("Filter.1.Name", "owner-id"),
                 ("Filter.1.Value.1", &self.settings.account),
             ]);
-            let groups = self.call_as(&fetched.0, "DescribeSecurityGroups", form).await?;
-            if groups.security_group_info.item.iter().any(|it| it.owner_id == self.settings.account)
-            {
-                Ok(fetched)
+            // Every VPC has a default security group, which shows the account that owns it.
+            let response = self.call_as(&credential, "DescribeSecurityGroups", form).await?;
+            let groups = &response.security_group_info.item;
+            if groups.iter().any(|group| group.owner_id == self.settings.account) {
+                Ok((credential, lifetime))
             } else {
                 Err(invalid(format!(
                     "the credentials do not belong to account {}, or it has no VPC in {}",
@@ -124,22 +129,25 @@ impl Aws {
         self.http.send(post.action, request).await
     }
 
+    /// Calls an EC2 action with the given credentials.
     async fn call_as(
         &self,
         credential: &Credential,
         action: &'static str,
         form: Form,
-    ) -> Result<Answer, ProviderError> {
-        let head = format!("Action={action}&Version=2016-11-15");
-        let body =
-            url::form_urlencoded::Serializer::for_suffix(head, 0).extend_pairs(form.0).finish();
+    ) -> Result<ResponseBody, ProviderError> {
+        let fixed_parameters = format!("Action={action}&Version=2016-11-15");
+        let body = url::form_urlencoded::Serializer::for_suffix(fixed_parameters, 0)
+            .extend_pairs(form.0)
+            .finish();
         let headers = &[("content-type", "application/x-www-form-urlencoded; charset=utf-8")];
         let post =
             Post { endpoint: &self.settings.endpoint, service: "ec2", action, headers, body };
         response::parse(action, &self.post(credential, post).await?)
     }
 
-    async fn call(&self, action: &'static str, form: Form) -> Result<Answer, ProviderError> {
+    /// Calls an EC2 action. After an authentication error, retries once with new credentials.
+    async fn call(&self, action: &'static str, form: Form) -> Result<ResponseBody, ProviderError> {
         match self.call_as(&self.credential().await?, action, form.clone()).await {
             // The keys may have been rotated.
             Err(error) if matches!(code(&error), "AuthFailure" | "RequestExpired") => {
@@ -153,19 +161,21 @@ impl Aws {
     /// The instances that have all of these tags.
     async fn instances(&self, tags: &[(&str, &str)]) -> Result<Vec<Instance>, ProviderError> {
         let mut form = Form::of(&[("MaxResults", "1000")]);
-        let mut all = Vec::new();
-        for (at, (key, value)) in (1..).zip(tags) {
-            form.set(format!("Filter.{at}.Name"), format!("tag:{key}"));
-            form.set(format!("Filter.{at}.Value.1"), value);
+        let mut instances = Vec::new();
+        for (filter_number, (key, value)) in (1..).zip(tags) {
+            form.set(format!("Filter.{filter_number}.Name"), format!("tag:{key}"));
+            form.set(format!("Filter.{filter_number}.Value.1"), value);
         }
         for _ in 0..PAGES_MAX {
             let page = self.call("DescribeInstances", form.clone()).await?;
-            let found = page.reservation_set.item.into_iter().flat_map(|it| it.instances_set.item);
-            all.extend(
-                found.filter(|it| tags.iter().all(|(key, value)| it.tag(key) == Some(value))),
-            );
+            let reservations = page.reservation_set.item.into_iter();
+            let page_instances =
+                reservations.flat_map(|reservation| reservation.instances_set.item);
+            instances.extend(page_instances.filter(|instance| {
+                tags.iter().all(|(key, value)| instance.tag(key) == Some(value))
+            }));
             if page.next_token.is_empty() {
-                return Ok(all);
+                return Ok(instances);
             }
             form.set("NextToken", page.next_token);
         }
@@ -173,24 +183,24 @@ impl Aws {
     }
 
     /// The instances of a machine, terminated ones last. A client token is valid in one zone only,
-    /// so there can be two if `subnets` changed between two attempts.
+    /// so there can be two if the setting `subnets` changed between two create calls.
     async fn find(&self, key: &VmKey) -> Result<Vec<Instance>, ProviderError> {
-        let mut all = self
+        let mut instances = self
             .instances(&[(CLUSTER_TAG, &key.cluster.to_string()), (MACHINE_TAG, &key.name)])
             .await?;
-        all.sort_by_key(Instance::is_terminated);
-        Ok(all)
+        instances.sort_by_key(Instance::is_terminated);
+        Ok(instances)
     }
 
     async fn id(&self, key: &VmKey) -> Result<String, ProviderError> {
-        let first = self.find(key).await?.into_iter().next();
-        first.map(|it| it.instance_id).ok_or_else(|| cloud::no_such_vm(key))
+        let first_instance = self.find(key).await?.into_iter().next();
+        first_instance.map(|instance| instance.instance_id).ok_or_else(|| cloud::no_such_vm(key))
     }
 
     async fn instance_type(&self, name: &str) -> Result<InstanceType, ProviderError> {
-        let mut answer =
+        let mut response =
             self.call("DescribeInstanceTypes", Form::of(&[("InstanceType.1", name)])).await?;
-        answer
+        response
             .instance_type_set
             .item
             .pop()
@@ -199,8 +209,8 @@ impl Aws {
 
     async fn image(&self, vm: &NewVm) -> Result<Image, ProviderError> {
         let id = self.settings.vms.of(&vm.pool).common.image(vm)?;
-        let mut answer = self.call("DescribeImages", Form::of(&[("ImageId.1", id)])).await?;
-        answer
+        let mut response = self.call("DescribeImages", Form::of(&[("ImageId.1", id)])).await?;
+        response
             .images_set
             .item
             .pop()
@@ -209,20 +219,23 @@ impl Aws {
 
     /// The first of the pool's subnets in the VM's zone.
     async fn subnet(&self, vm: &NewVm) -> Result<Subnet, ProviderError> {
-        let ids = &self.settings.vms.of(&vm.pool).subnets;
+        let subnet_ids = &self.settings.vms.of(&vm.pool).subnets;
         let mut form = Form::default();
-        if ids.is_empty() {
+        if subnet_ids.is_empty() {
             return Err(missing("subnets", &vm.pool));
         }
-        form.list("SubnetId", ids);
-        let mut all = self.call("DescribeSubnets", form).await?.subnet_set.item;
-        all.sort_by_key(|subnet| ids.iter().position(|id| *id == subnet.subnet_id));
-        let zones = all.iter().map(|it| &*it.availability_zone).collect::<Vec<_>>().join(", ");
+        form.list("SubnetId", subnet_ids);
+        let mut subnets = self.call("DescribeSubnets", form).await?.subnet_set.item;
+        subnets.sort_by_key(|subnet| subnet_ids.iter().position(|id| *id == subnet.subnet_id));
+        let zones: Vec<&str> = subnets.iter().map(|subnet| &*subnet.availability_zone).collect();
+        let zones = zones.join(", ");
         let zone = vm.key.zone.as_deref().unwrap_or_default();
-        let found = all
-            .into_iter()
-            .find(|it| ["", &it.availability_zone, &it.availability_zone_id].contains(&zone));
-        found.ok_or_else(|| invalid(format!("`subnets` has none in zone {zone}, only in {zones}")))
+        // A VM without a zone matches any subnet. A zone can be given by its name or by its ID.
+        let is_in_zone = |subnet: &Subnet| {
+            ["", &subnet.availability_zone, &subnet.availability_zone_id].contains(&zone)
+        };
+        let subnet = subnets.into_iter().find(is_in_zone);
+        subnet.ok_or_else(|| invalid(format!("`subnets` has none in zone {zone}, only in {zones}")))
     }
 }
 
@@ -240,15 +253,20 @@ impl Driver for Aws {
         if !self.find(&vm.key).await?.is_empty() {
             return Ok(());
         }
-        let (image, subnet, kind) = tokio::try_join!(
+        let (image, subnet, instance_type) = tokio::try_join!(
             self.image(vm),
             self.subnet(vm),
             self.instance_type(&vm.offering.shape)
         )?;
-        let form =
-            request::run_instances(vm, self.settings.vms.of(&vm.pool), &image, &subnet, &kind)?;
+        let form = request::run_instances(
+            vm,
+            self.settings.vms.of(&vm.pool),
+            &image,
+            &subnet,
+            &instance_type,
+        )?;
         match self.call("RunInstances", form).await {
-            // An earlier call created it, with the settings of that time.
+            // An earlier call with the same client token, but other settings, created the VM.
             Err(error) if code(&error).starts_with("Idempotent") => Ok(()),
             result => result.map(drop),
         }
@@ -259,16 +277,20 @@ impl Driver for Aws {
     }
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
-        let all = self.instances(&[(CLUSTER_TAG, &cluster.to_string())]).await?;
-        let listed = all.iter().filter_map(|it| {
-            let zone = Some(it.placement.availability_zone.as_str().into());
-            Some(ListedVm { name: it.tag(MACHINE_TAG)?.into(), zone, state: it.state() })
+        let instances = self.instances(&[(CLUSTER_TAG, &cluster.to_string())]).await?;
+        let listed_vms = instances.iter().filter_map(|instance| {
+            let zone = Some(instance.placement.availability_zone.as_str().into());
+            Some(ListedVm {
+                name: instance.tag(MACHINE_TAG)?.into(),
+                zone,
+                state: instance.state(),
+            })
         });
-        Ok(listed.collect())
+        Ok(listed_vms.collect())
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
-        for instance in self.find(key).await?.iter().filter(|it| !it.is_terminated()) {
+        for instance in self.find(key).await?.iter().filter(|instance| !instance.is_terminated()) {
             self.call("TerminateInstances", Form::of(&[("InstanceId.1", &instance.instance_id)]))
                 .await?;
         }
@@ -282,17 +304,22 @@ impl Driver for Aws {
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
-        let id = self.id(key).await?;
-        let get = |latest| {
-            self.call("GetConsoleOutput", Form::of(&[("InstanceId", &id), ("Latest", latest)]))
+        let instance_id = self.id(key).await?;
+        let get_console_output = |latest| {
+            self.call(
+                "GetConsoleOutput",
+                Form::of(&[("InstanceId", &instance_id), ("Latest", latest)]),
+            )
         };
-        let mut text = match get("true").await {
-            // Only Nitro instances have their latest output.
-            Err(error) if code(&error) == "UnsupportedOperation" => get("false").await?.output,
+        let mut encoded = match get_console_output("true").await {
+            // Only Nitro instances support `Latest=true`.
+            Err(error) if code(&error) == "UnsupportedOperation" => {
+                get_console_output("false").await?.output
+            }
             result => result?.output,
         };
-        text.retain(|c| !c.is_whitespace());
-        let bytes = data_encoding::BASE64.decode(text.as_bytes());
+        encoded.retain(|c| !c.is_whitespace());
+        let bytes = data_encoding::BASE64.decode(encoded.as_bytes());
         let bytes =
             bytes.map_err(|error| invalid(format!("the console output is not base64: {error}")))?;
         Ok(String::from_utf8_lossy(&bytes).into())

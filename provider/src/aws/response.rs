@@ -1,4 +1,4 @@
-//! EC2's responses, and what they mean.
+//! Parses EC2's XML responses into errors, VM states and resources.
 
 use crate::cloud;
 use crate::cloud::http::Response;
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use yard_common::Bytes;
 use yard_core::provision::{ErrorKind, ProviderError, Resources};
 
-/// Declares the elements that are read. All of them are optional.
+/// Declares a struct for each XML element that the driver reads. All fields are optional.
 macro_rules! elements {
     ($($name:ident { $($field:ident: $type:ty,)* })*) => {$(
         #[derive(Debug, Default, Deserialize)]
@@ -16,6 +16,7 @@ macro_rules! elements {
     )*};
 }
 
+/// A list, which EC2 writes as repeated `<item>` elements.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct List<T: Default> {
@@ -23,28 +24,29 @@ pub(super) struct List<T: Default> {
 }
 
 elements! {
-    Answer {
+    // The body of any successful response. Each action fills in only its own fields.
+    ResponseBody {
         reservation_set: List<Reservation>,
         instance_type_set: List<InstanceType>,
-        instance_type_offering_set: List<Location>,
+        instance_type_offering_set: List<InstanceTypeOffering>,
         images_set: List<Image>,
         subnet_set: List<Subnet>,
-        security_group_info: List<Owned>,
+        security_group_info: List<SecurityGroup>,
         next_token: String,
         output: String,
     }
     Reservation { instances_set: List<Instance>, }
     Instance {
         instance_id: String,
-        instance_state: Named,
-        state_reason: Reason,
+        instance_state: InstanceState,
+        state_reason: StateReason,
         placement: Placement,
         tag_set: List<Tag>,
     }
-    Named { name: String, }
-    Owned { owner_id: String, }
-    Location { location: String, }
-    Reason { code: String, message: String, }
+    InstanceState { name: String, }
+    SecurityGroup { owner_id: String, }
+    InstanceTypeOffering { location: String, }
+    StateReason { code: String, message: String, }
     Placement { availability_zone: String, }
     Tag { key: String, value: String, }
     InstanceType {
@@ -79,7 +81,7 @@ elements! {
     }
 }
 
-/// `<Response><Errors><Error><Code>`.
+/// An error response, `<Response><Errors><Error><Code>`. This type represents each of the levels.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Failure {
@@ -89,19 +91,21 @@ struct Failure {
     message: String,
 }
 
-pub(super) fn parse(action: &str, response: &Response) -> Result<Answer, ProviderError> {
+/// Parses the response to an action, or returns the error that it reports.
+pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, ProviderError> {
     let unexpected = || response.unexpected(action);
-    // Any other page would be read as an empty list of instances.
+    // Without the check of the root element, any other page would parse as an empty instance list.
     if response.status.is_success() && response.body.contains(&format!("<{action}Response")) {
         return quick_xml::de::from_str(&response.body).map_err(|_| unexpected());
     }
-    let failure: Failure = quick_xml::de::from_str(&response.body).map_err(|_| unexpected())?;
-    let mut nested = std::iter::successors(Some(&failure), |it| it.errors.first());
-    let found = nested.find(|it| !it.code.is_empty()).ok_or_else(unexpected)?;
-    Err(error(&found.code, &found.message, response.kind()))
+    let root: Failure = quick_xml::de::from_str(&response.body).map_err(|_| unexpected())?;
+    let mut levels = std::iter::successors(Some(&root), |level| level.errors.first());
+    let reported_error = levels.find(|level| !level.code.is_empty()).ok_or_else(unexpected)?;
+    Err(error(&reported_error.code, &reported_error.message, response.kind()))
 }
 
-fn error(code: &str, message: &str, default: ErrorKind) -> ProviderError {
+/// Classifies an EC2 error code. Unknown codes get `default_kind`.
+fn error(code: &str, message: &str, default_kind: ErrorKind) -> ProviderError {
     let kind = match code.trim_start_matches("Server.").trim_start_matches("Client.") {
         "RequestLimitExceeded" | "Throttling" | "RequestResourceCountExceeded" => {
             ErrorKind::Throttled
@@ -114,19 +118,19 @@ fn error(code: &str, message: &str, default: ErrorKind) -> ProviderError {
         code if code.ends_with("LimitExceeded") || code == "MaxSpotInstanceCountExceeded" => {
             ErrorKind::Quota
         }
-        // A new instance may be unknown to one call, although another has listed it.
+        // EC2 is eventually consistent: a call may miss an instance that another call has listed.
         "InvalidInstanceID.NotFound"
         | "IncorrectState"
         | "IncorrectInstanceState"
         | "RequestExpired" => ErrorKind::Transient,
-        _ => default,
+        _ => default_kind,
     };
     let message = message.strip_prefix(code).map_or(message, |rest| rest.trim_start_matches(": "));
     let message = message.split(" Encoded authorization failure").next().unwrap_or(message);
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
-/// The code of an error from [`parse`].
+/// The EC2 error code of an error from [`parse`].
 pub(super) fn code(error: &ProviderError) -> &str {
     error.message.split(':').next().unwrap_or_default()
 }
@@ -141,17 +145,18 @@ impl Instance {
     }
 
     pub(super) fn state(&self) -> VmState {
-        let Reason { code, message } = &self.state_reason;
-        let reclaimed = code.starts_with("Server.SpotInstance");
-        let has_run = reclaimed
+        let StateReason { code, message } = &self.state_reason;
+        let is_reclaimed = code.starts_with("Server.SpotInstance");
+        // Any other reason means that the launch failed.
+        let has_run = is_reclaimed
             || code.is_empty()
             || code.contains("Initiated")
             || code.contains("Scheduled");
         match &*self.instance_state.name {
             "shutting-down" => VmState::Deleting,
-            "stopped" => VmState::Stopped { reclaimed },
+            "stopped" => VmState::Stopped { reclaimed: is_reclaimed },
             "terminated" => VmState::Terminated {
-                reclaimed,
+                reclaimed: is_reclaimed,
                 error: (!has_run).then(|| error(code, message, ErrorKind::Invalid)),
             },
             _ => VmState::Running,
@@ -161,8 +166,8 @@ impl Instance {
 
 impl InstanceType {
     pub(super) fn resources(&self) -> Resources {
-        let none = Gpu::default();
-        let gpu = self.gpu_info.gpus.item.first().unwrap_or(&none);
+        let no_gpu = Gpu::default();
+        let gpu = self.gpu_info.gpus.item.first().unwrap_or(&no_gpu);
         Resources {
             gpu_memory: Bytes(gpu.memory_info.size_in_mi_b << 20),
             ..cloud::resources(
@@ -189,10 +194,10 @@ mod tests {
             ("Client.InvalidKMSKey.InvalidState", (false, Some(ErrorKind::Invalid))),
         ] {
             let mut instance = Instance::default();
-            (instance.instance_state.name, instance.state_reason.code) =
-                ("terminated".into(), code.into());
+            instance.instance_state.name = "terminated".into();
+            instance.state_reason.code = code.into();
             let VmState::Terminated { reclaimed, error } = instance.state() else { panic!() };
-            assert_eq!((reclaimed, error.map(|it| it.kind)), expected, "{code}");
+            assert_eq!((reclaimed, error.map(|error| error.kind)), expected, "{code}");
         }
     }
 }

@@ -5,7 +5,8 @@ use crate::cloud::settings::{self, Common, Endpoint, Pair, PerPool, update};
 use yard_autoscaler::reconcile;
 use yard_runtime::config::Section;
 
-/// Prefixes of the parameters that the cluster needs to manage an instance.
+/// Prefixes of the `RunInstances` parameters that the operator must not set, because the provider
+/// relies on them to manage an instance.
 const PROTECTED: &[&str] = &[
     "Action",
     "Version",
@@ -20,7 +21,10 @@ const PROTECTED: &[&str] = &[
     "InstanceMarketOptions.MarketType",
     "InstanceMarketOptions.SpotOptions.SpotInstanceType",
 ];
+/// How long EC2 may take to list a new instance, unless the configuration sets another time.
+const DEFAULT_VISIBILITY_MS: u64 = 120_000;
 
+/// The settings of the `aws` driver.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) endpoint: Endpoint,
@@ -32,6 +36,7 @@ pub(super) struct Settings {
     pub(super) vms: PerPool<VmSettings>,
 }
 
+/// The settings of one pool's VMs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VmSettings {
     pub(super) common: Common,
@@ -53,19 +58,19 @@ impl Settings {
             section.optional("quotas_endpoint", "\"https://servicequotas.REGION.amazonaws.com\"");
         let region =
             section.about("Region of the VMs").required::<String>("region", "\"us-east-1\"");
-        if let Some(name) = region.as_ref().filter(|it| !it.ends_with(char::is_numeric)) {
+        if let Some(name) = region.as_ref().filter(|name| !name.ends_with(char::is_numeric)) {
             section.refuse("region", name, "this is not a region", "write one like us-east-1");
         }
         let account =
             section.about("Account of the VMs").required::<String>("account", "\"123456789012\"");
         let credentials = Credentials::read(section);
         Some(Settings {
-            polling: settings::polling(section, 120_000),
+            polling: settings::polling(section, DEFAULT_VISIBILITY_MS),
             vms: PerPool::read(section, VmSettings::update),
             endpoint: endpoint?,
-            quotas,
+            quotas: quotas_endpoint,
             region: region?,
-            // The console writes 1234-5678-9012.
+            // The AWS console shows an account as 1234-5678-9012.
             account: account?.replace('-', ""),
             credentials: credentials?,
         })
@@ -73,6 +78,7 @@ impl Settings {
 }
 
 impl VmSettings {
+    /// Overrides these settings with the keys that the table has.
     fn update(&mut self, section: &mut Section<'_>) {
         self.common.update(section);
         section.about("Subnets of the VMs, one per zone; pools without --zone use the first");
@@ -80,8 +86,8 @@ impl VmSettings {
         section.about("Security groups of the VMs; default: that of the VPC");
         self.security_groups =
             section.list_or("security_groups", self.security_groups.clone(), 16, "\"sg-...\"");
-        for name in self.security_groups.extract_if(.., |it| !it.starts_with("sg-")) {
-            section.refuse("security_groups", &name, "this is not an ID", "write sg-...");
+        for group in self.security_groups.extract_if(.., |group| !group.starts_with("sg-")) {
+            section.refuse("security_groups", &group, "this is not an ID", "write sg-...");
         }
         update(
             section.about("Cluster placement group"),
@@ -102,16 +108,12 @@ impl VmSettings {
             "an ID or a name, with an optional :VERSION",
         );
         section.about("Further parameters of RunInstances");
-        for pair in section.list::<Pair>("parameters", 256, "\"KeyName=mine\"") {
-            if PROTECTED.iter().any(|prefix| pair.0.starts_with(prefix)) {
-                section.refuse(
-                    "parameters",
-                    &pair.0,
-                    "the provider sets this parameter",
-                    "remove it",
-                );
+        for parameter in section.list::<Pair>("parameters", 256, "\"KeyName=mine\"") {
+            let Pair(key, _) = &parameter;
+            if PROTECTED.iter().any(|prefix| key.starts_with(prefix)) {
+                section.refuse("parameters", key, "the provider sets this parameter", "remove it");
             }
-            self.parameters.push(pair);
+            self.parameters.push(parameter);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! The `azure` driver: single VMs in one resource group.
+//! The `azure` driver: standalone VMs in one resource group.
 //!
 //! - `settings`: the configuration and the credentials
-//! - `request`, `response`: what is sent, and what the answers mean
+//! - `request`, `response`: building requests, and parsing responses
 //! - `check`: `yard pool check`
 //!
-//! A VM's name makes its creation idempotent. It is gone when Azure answers 404 for it, and its
-//! resource group has no disk, NIC or address of it.
+//! A VM's name makes its creation idempotent. A VM counts as deleted when Azure returns 404 for it,
+//! and none of its *parts* (disks, NICs and public addresses) remains in the resource group.
 
 mod check;
 mod request;
@@ -33,25 +33,28 @@ use yard_runtime::config::Section;
 
 const COMPUTE: &str = "2024-11-01";
 const NETWORK: &str = "2024-05-01";
-/// The parts of a VM with their API versions, in the order in which they can be deleted.
+/// The resource type and API version of each part of a VM, in the order in which the parts can be
+/// deleted.
 const PARTS: [(&str, &str); 3] = [
     ("Microsoft.Compute/disks", "2023-10-02"),
     ("Microsoft.Network/networkInterfaces", NETWORK),
     ("Microsoft.Network/publicIPAddresses", NETWORK),
 ];
+/// How long the list of the region's VM sizes is cached.
 const CATALOGUE_LIFETIME: Duration = Duration::from_secs(600);
 
+/// Reads the table `[azure]`.
 pub(crate) fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)?))
 }
 
 impl DriverSettings for Settings {
     fn open(&self, _: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
-        let subscription = format!("/subscriptions/{}", self.subscription);
+        let subscription_path = format!("/subscriptions/{}", self.subscription);
         Ok(Arc::new(Azure {
             api: Rest::new(Box::new(self.clone()), response::error)?,
-            group: format!("{subscription}/resourceGroups/{}", self.resource_group),
-            compute: format!("{subscription}/providers/Microsoft.Compute"),
+            group: format!("{subscription_path}/resourceGroups/{}", self.resource_group),
+            compute: format!("{subscription_path}/providers/Microsoft.Compute"),
             settings: self.clone(),
             sizes: Cache::default(),
             deleting: Mutex::default(),
@@ -87,17 +90,17 @@ struct Azure {
     api: Rest,
     /// The ID of the resource group.
     group: String,
-    /// The path of the subscription's catalogues and quotas.
+    /// The path of the subscription's Compute API, below which are VM sizes, images and quotas.
     compute: String,
     sizes: Cache<Arc<Vec<Value>>>,
-    /// The prefixes of deleted VMs whose parts may remain. A new instance of the service repeats
-    /// the delete call, so this need not survive a crash.
+    /// The part name prefixes of deleted VMs whose parts may remain. A new instance of the service
+    /// repeats the delete call, so this set need not survive a crash.
     deleting: Mutex<BTreeSet<String>>,
 }
 
 impl Azure {
-    fn url(&self, path: &str, version: &str, query: &[(&str, &str)]) -> Url {
-        self.settings.endpoint.url(path, &[&[("api-version", version)], query].concat())
+    fn url(&self, path: &str, api_version: &str, query: &[(&str, &str)]) -> Url {
+        self.settings.endpoint.url(path, &[&[("api-version", api_version)], query].concat())
     }
 
     fn vm_url(&self, path: &str, query: &[(&str, &str)]) -> Url {
@@ -105,52 +108,56 @@ impl Azure {
         self.url(&path, COMPUTE, query)
     }
 
+    /// Fetches the entries of all pages of a list.
     async fn pages(
         &self,
         operation: &'static str,
         mut url: Url,
     ) -> Result<Vec<Value>, ProviderError> {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         for _ in 0..PAGES_MAX {
             let page = self.api.get(operation, url).await?;
-            all.extend(page["value"].items().cloned());
+            entries.extend(page["value"].items().cloned());
             if page["nextLink"].text().is_empty() {
-                return Ok(all);
+                return Ok(entries);
             }
-            let next = Url::parse(page["nextLink"].text()).ok();
-            url = next.filter(|url| self.settings.endpoint.contains(url)).ok_or_else(|| {
+            let next_url = Url::parse(page["nextLink"].text()).ok();
+            url = next_url.filter(|url| self.settings.endpoint.contains(url)).ok_or_else(|| {
                 invalid(format!("{operation}: the next page is not at the configured endpoint"))
             })?;
         }
         Err(transient(format!("{operation}: more than {PAGES_MAX} pages")))
     }
 
+    /// The catalog entry of a VM size.
     async fn size(&self, name: &str) -> Result<Value, ProviderError> {
         let location = &self.settings.location;
         let fetch = async {
             let filter = format!("location eq '{location}'");
             let url =
                 self.url(&format!("{}/skus", self.compute), "2021-07-01", &[("$filter", &filter)]);
-            let mut all = self.pages("listing VM sizes", url).await?;
-            all.retain(|size| size["resourceType"] == "virtualMachines");
-            Ok((Arc::new(all), CATALOGUE_LIFETIME))
+            let mut sizes = self.pages("listing VM sizes", url).await?;
+            sizes.retain(|size| size["resourceType"] == "virtualMachines");
+            Ok((Arc::new(sizes), CATALOGUE_LIFETIME))
         };
         let sizes = self.sizes.get(fetch).await?;
-        let found = sizes.iter().find(|size| size["name"].text().eq_ignore_ascii_case(name));
-        found.cloned().ok_or_else(|| {
+        let size = sizes.iter().find(|size| size["name"].text().eq_ignore_ascii_case(name));
+        size.cloned().ok_or_else(|| {
             invalid(format!("{location} has no VM size {name}; see `az vm list-skus`"))
         })
     }
 
-    /// The VM with this name, whoever it belongs to.
+    /// The VM with this name, even if it does not belong to the cluster.
     async fn find(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         self.api.find("getting a VM", self.vm_url(&key.name, &[("$expand", "instanceView")])).await
     }
 
+    /// The VM with this name, if it has the cluster's tag.
     async fn own(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         Ok(self.find(key).await?.filter(|vm| belongs(vm, key.cluster)))
     }
 
+    /// Invokes an action, such as `restart`, on a VM of the cluster.
     async fn post(&self, key: &VmKey, action: &'static str) -> Result<Value, ProviderError> {
         let vm = self.own(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
         if action == "restart" && vm["properties"]["provisioningState"] == "Creating" {
@@ -161,16 +168,21 @@ impl Azure {
             .await
     }
 
-    /// Deletes a part that Azure has not deleted with its VM. Returns whether there was one.
+    /// Starts to delete one part that Azure did not delete with its VM. Returns whether there was
+    /// such a part.
     async fn delete_leftover(&self, prefix: &str) -> Result<bool, ProviderError> {
         let filter = format!("substringof('{prefix}', name)");
         let url =
             self.url(&format!("{}/resources", self.group), "2021-04-01", &[("$filter", &filter)]);
-        let found = self.pages("listing the parts of a VM", url).await?;
-        for (kind, version) in PARTS {
-            for part in found.iter().filter(|part| part["type"].text().eq_ignore_ascii_case(kind)) {
-                let url = self.url(part["id"].text(), version, &[]);
-                if part["name"].text().starts_with(prefix) && self.api.delete(kind, url).await? {
+        let resources = self.pages("listing the parts of a VM", url).await?;
+        for (part_type, api_version) in PARTS {
+            for part in
+                resources.iter().filter(|part| part["type"].text().eq_ignore_ascii_case(part_type))
+            {
+                let url = self.url(part["id"].text(), api_version, &[]);
+                if part["name"].text().starts_with(prefix)
+                    && self.api.delete(part_type, url).await?
+                {
                     tracing::info!(id = part["id"].text(), "deleting a part of a deleted VM");
                     return Ok(true);
                 }
@@ -196,8 +208,8 @@ impl Driver for Azure {
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
-        if let Some(found) = self.find(&vm.key).await? {
-            return belongs(&found, vm.key.cluster)
+        if let Some(existing_vm) = self.find(&vm.key).await? {
+            return belongs(&existing_vm, vm.key.cluster)
                 .then_some(())
                 .ok_or_else(|| cloud::name_in_use(&vm.key));
         }
@@ -224,13 +236,13 @@ impl Driver for Azure {
     }
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
-        let all = self.pages("listing VMs", self.vm_url("", &[])).await?;
-        let listed = all.iter().filter(|vm| belongs(vm, cluster)).map(|vm| ListedVm {
+        let all_vms = self.pages("listing VMs", self.vm_url("", &[])).await?;
+        let listed_vms = all_vms.iter().filter(|vm| belongs(vm, cluster)).map(|vm| ListedVm {
             name: vm["name"].text().into(),
             zone: vm["zones"][0].as_str().map(Into::into),
             state: response::state(vm),
         });
-        Ok(listed.collect())
+        Ok(listed_vms.collect())
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
@@ -254,8 +266,8 @@ impl Driver for Azure {
             return Ok(String::new());
         };
         let host = url.host_str().unwrap_or_default();
-        let is_below = |domain: &String| format!(".{host}").ends_with(&format!(".{domain}"));
-        if !self.settings.boot_log_domains.iter().any(is_below) {
+        let is_in_domain = |domain: &String| format!(".{host}").ends_with(&format!(".{domain}"));
+        if !self.settings.boot_log_domains.iter().any(is_in_domain) {
             return Ok(format!(
                 "(the boot log is at {host}, which is not in azure.boot_log_domains)"
             ));
@@ -263,7 +275,7 @@ impl Driver for Azure {
         let http = &self.api.http;
         let response = http.send(OPERATION, http.request(Method::GET, url)).await?;
         if response.status.is_success() {
-            // It is a page blob, which is padded with zeros.
+            // The log is a page blob, which is padded with zeros.
             Ok(response.body.replace('\0', ""))
         } else {
             Err(transient(response.unexpected(OPERATION).message))

@@ -10,6 +10,7 @@ use crate::{cloud, text};
 use serde_json::{Value, json};
 use yard_core::provision::{Capacity, ProviderError};
 
+/// JSON pointers that the operator's patch must not change, because the provider relies on them.
 const PROTECTED: &[&str] = &[
     "/tags/yard-cluster",
     "/location",
@@ -21,19 +22,23 @@ const PROTECTED: &[&str] = &[
     "/properties/storageProfile/osDisk/deleteOption",
 ];
 
-/// How the names of a VM's disk, NIC and address begin.
+/// The common prefix of the names of a VM's disk, NIC and address.
 pub(super) fn prefix(key: &VmKey) -> String {
-    // They may have 80 characters, including a suffix that Azure adds.
+    // A name can have at most 80 characters, including a suffix that Azure adds.
     format!("{}-{}", text::head(&key.name, 40), &cloud::digest(key)[..12])
 }
 
 /// The reference to an image, from a URN or an ID.
 pub(super) fn image(name: &str) -> Result<Value, ProviderError> {
-    let lower = name.to_lowercase();
+    let lowercase_name = name.to_lowercase();
     Ok(match name.split(':').collect::<Vec<_>>()[..] {
-        _ if lower.starts_with("/subscriptions/") => json!({"id": name}),
-        _ if lower.starts_with("/communitygalleries/") => json!({"communityGalleryImageId": name}),
-        _ if lower.starts_with("/sharedgalleries/") => json!({"sharedGalleryImageId": name}),
+        _ if lowercase_name.starts_with("/subscriptions/") => json!({"id": name}),
+        _ if lowercase_name.starts_with("/communitygalleries/") => {
+            json!({"communityGalleryImageId": name})
+        }
+        _ if lowercase_name.starts_with("/sharedgalleries/") => {
+            json!({"sharedGalleryImageId": name})
+        }
         [publisher, offer, sku, version] => {
             json!({"publisher": publisher, "offer": offer, "sku": sku, "version": version})
         }
@@ -45,6 +50,7 @@ pub(super) fn image(name: &str) -> Result<Value, ProviderError> {
     })
 }
 
+/// Builds the body of the request that creates `vm`. `size` is the catalog entry of its shape.
 pub(super) fn body(
     vm: &NewVm,
     settings: &VmSettings,
@@ -52,41 +58,45 @@ pub(super) fn body(
     size: &Value,
 ) -> Result<Value, ProviderError> {
     let common = &settings.common;
-    let spot = (vm.capacity == Capacity::Spot).then_some(());
+    let is_spot = vm.capacity == Capacity::Spot;
     if settings.availability_set.is_some()
-        && (spot.is_some() || vm.key.zone.is_some() || settings.scale_set.is_some())
+        && (is_spot || vm.key.zone.is_some() || settings.scale_set.is_some())
     {
         return Err(invalid(
             "`availability_set` cannot be combined with --spot, --zone or `scale_set`; set only \
              `scale_set` for this pool",
         ));
     }
-    let has_premium = capability(size, "PremiumIO") == "True";
-    let disk_type = if has_premium { "Premium_LRS" } else { "StandardSSD_LRS" };
+    let has_premium_io = capability(size, "PremiumIO") == "True";
+    let default_type = if has_premium_io { "Premium_LRS" } else { "StandardSSD_LRS" };
     let disk = json!({
         "name": format!("{}-os", prefix(&vm.key)),
         "createOption": "FromImage",
         "deleteOption": "Delete",
         "diskSizeGB": common.disk_gib(),
-        "managedDisk": {"storageAccountType": common.disk_type.as_deref().unwrap_or(disk_type)},
+        "managedDisk": {"storageAccountType": common.disk_type.as_deref().unwrap_or(default_type)},
     });
-    let identity = |id: &str| json!({"type": "UserAssigned", "userAssignedIdentities": {id: {}}});
-    let reservation = |id| json!({"capacityReservationGroup": {"id": id}});
+    let identity_json =
+        |id: &str| json!({"type": "UserAssigned", "userAssignedIdentities": {id: {}}});
+    let reservation_json = |id| json!({"capacityReservationGroup": {"id": id}});
     let mut body = json!({
         "location": location,
         "zones": vm.key.zone.as_ref().map(|zone| [zone]),
         "tags": common.tags(vm),
-        "identity": common.identity.as_deref().map(identity),
+        "identity": common.identity.as_deref().map(identity_json),
         "properties": {
             "hardwareProfile": {"vmSize": size["name"]},
-            "storageProfile": {"imageReference": image(common.image(vm)?)?, "osDisk": disk},
+            "storageProfile": {
+                "imageReference": image(common.image(vm)?)?,
+                "osDisk": disk,
+            },
             "osProfile": os_profile(vm, settings)?,
             "networkProfile": network_profile(vm, settings, size)?,
             "diagnosticsProfile": {"bootDiagnostics": {"enabled": true}},
-            "priority": spot.map(|()| "Spot"),
-            "evictionPolicy": spot.map(|()| "Delete"),
-            "billingProfile": spot.map(|()| json!({"maxPrice": -1})),
-            "capacityReservation": common.reservation(vm).map(reservation),
+            "priority": is_spot.then_some("Spot"),
+            "evictionPolicy": is_spot.then_some("Delete"),
+            "billingProfile": is_spot.then(|| json!({"maxPrice": -1})),
+            "capacityReservation": common.reservation(vm).map(reservation_json),
             "availabilitySet": settings.availability_set,
             "virtualMachineScaleSet": settings.scale_set,
             "proximityPlacementGroup": settings.proximity_placement_group,
@@ -101,15 +111,19 @@ pub(super) fn body(
 }
 
 fn os_profile(vm: &NewVm, settings: &VmSettings) -> Result<Value, ProviderError> {
-    let key =
+    let public_key =
         settings.ssh_public_key.as_ref().ok_or_else(|| missing("ssh_public_key", &vm.pool))?;
-    let key = json!({"path": "/home/azureuser/.ssh/authorized_keys", "keyData": key});
+    let authorized_key =
+        json!({"path": "/home/azureuser/.ssh/authorized_keys", "keyData": public_key});
     Ok(json!({
         "computerName": vm.key.name,
         "adminUsername": "azureuser",
         // Unlike `userData`, this is not served by the metadata service.
         "customData": data_encoding::BASE64.encode(vm.user_data.as_bytes()),
-        "linuxConfiguration": {"disablePasswordAuthentication": true, "ssh": {"publicKeys": [key]}},
+        "linuxConfiguration": {
+            "disablePasswordAuthentication": true,
+            "ssh": {"publicKeys": [authorized_key]},
+        },
     }))
 }
 
@@ -119,20 +133,21 @@ fn network_profile(
     size: &Value,
 ) -> Result<Value, ProviderError> {
     let prefix = prefix(&vm.key);
-    let public = json!({
+    let public_ip = json!({
         "name": format!("{prefix}-ip"),
         "sku": {"name": "Standard"},
         "properties": {"publicIPAllocationMethod": "Static"},
     });
-    let address = json!({
+    let ip_configuration = json!({
         "primary": true,
         "subnet": settings.subnet.as_ref().ok_or_else(|| missing("subnet", &vm.pool))?,
-        "publicIPAddressConfiguration": settings.common.public_address.then_some(public),
+        "publicIPAddressConfiguration": settings.common.public_address.then_some(public_ip),
     });
+    let is_accelerated = capability(size, "AcceleratedNetworkingEnabled") == "True";
     let nic = json!({
         "primary": true,
-        "enableAcceleratedNetworking": capability(size, "AcceleratedNetworkingEnabled") == "True",
-        "ipConfigurations": [{"name": "primary", "properties": address}],
+        "enableAcceleratedNetworking": is_accelerated,
+        "ipConfigurations": [{"name": "primary", "properties": ip_configuration}],
     });
     Ok(json!({
         "networkApiVersion": "2020-11-01",
@@ -140,18 +155,25 @@ fn network_profile(
     }))
 }
 
-/// Azure's default is to keep every part of a deleted VM, including those that a patch adds.
+/// Marks the VM's parts, including those that a patch adds, to be deleted with the VM. By default,
+/// Azure keeps them.
 fn delete_with_vm(body: &mut Value) {
-    let delete = |part: &mut Value, at| set_default(part, at, "deleteOption", "Delete");
+    let mark_for_deletion =
+        |part: &mut Value, pointer| set_default(part, pointer, "deleteOption", "Delete");
     for disk in objects(body, "/properties/storageProfile/dataDisks") {
-        if !disk["createOption"].as_str().is_some_and(|it| it.eq_ignore_ascii_case("attach")) {
-            delete(disk, "");
+        // A disk that existed before the VM is kept.
+        let create_option = disk["createOption"].as_str().unwrap_or_default();
+        if !create_option.eq_ignore_ascii_case("attach") {
+            mark_for_deletion(disk, "");
         }
     }
     for nic in objects(body, "/properties/networkProfile/networkInterfaceConfigurations") {
-        delete(nic, "/properties");
-        for address in objects(nic, "/properties/ipConfigurations") {
-            delete(address, "/properties/publicIPAddressConfiguration/properties");
+        mark_for_deletion(nic, "/properties");
+        for ip_configuration in objects(nic, "/properties/ipConfigurations") {
+            mark_for_deletion(
+                ip_configuration,
+                "/properties/publicIPAddressConfiguration/properties",
+            );
         }
     }
 }

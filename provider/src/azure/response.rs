@@ -1,16 +1,17 @@
-//! What Azure's errors, VM states and sizes mean.
+//! Converts Azure's JSON responses into errors, VM states and resources.
 
 use crate::cloud::{self, Json};
 use crate::driver::VmState;
 use serde_json::Value;
 use yard_core::provision::{ErrorKind, ProviderError, Resources};
 
-pub(super) fn error(error: &Value, default: ErrorKind) -> ProviderError {
+/// Classifies an Azure error object by its code. Unknown codes get `default_kind`.
+pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
     // In an instance view, the code is `ProvisioningState/failed/CODE`.
     let code = cloud::base_name(error["code"].text());
     let message = error["message"].text();
     let kind = match code {
-        _ if default == ErrorKind::Throttled => default,
+        _ if default_kind == ErrorKind::Throttled => default_kind,
         "AllocationFailed"
         | "ZonalAllocationFailed"
         | "OverconstrainedAllocationRequest"
@@ -30,49 +31,56 @@ pub(super) fn error(error: &Value, default: ErrorKind) -> ProviderError {
         | "NicReservedForAnotherVm"
         | "InternalExecutionError"
         | "RetryableError" => ErrorKind::Transient,
-        _ => default,
+        _ => default_kind,
     };
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
-/// The state of a VM. An entry of a list has no instance view, and so no power state.
+/// The state of a VM. A VM from a list has no instance view, and so no power state.
 pub(super) fn state(vm: &Value) -> VmState {
-    let vm = &vm["properties"];
-    let status = |prefix| {
-        vm["instanceView"]["statuses"].items().find(|it| it["code"].text().starts_with(prefix))
+    let properties = &vm["properties"];
+    let find_status = |code_prefix| {
+        let mut statuses = properties["instanceView"]["statuses"].items();
+        statuses.find(|status| status["code"].text().starts_with(code_prefix))
     };
-    let power = status("PowerState/").map_or("", |it| cloud::base_name(it["code"].text()));
-    match (vm["provisioningState"].text(), power) {
+    let power_state =
+        find_status("PowerState/").map_or("", |status| cloud::base_name(status["code"].text()));
+    match (properties["provisioningState"].text(), power_state) {
         ("Deleting", _) => VmState::Deleting,
         // A new VM is briefly shown as stopped. A failed update does not stop a VM.
         ("Creating", _) | (_, "running") => VmState::Running,
         ("Failed" | "Canceled", _) => {
-            let status = status("ProvisioningState/").unwrap_or(&Value::Null);
+            let status = find_status("ProvisioningState/").unwrap_or(&Value::Null);
             VmState::Failed(error(status, ErrorKind::Invalid))
         }
         (_, "stopped") => VmState::Stopped { reclaimed: false },
-        (_, "deallocated") => VmState::Stopped { reclaimed: vm["priority"] == "Spot" },
+        (_, "deallocated") => VmState::Stopped { reclaimed: properties["priority"] == "Spot" },
         _ => VmState::Running,
     }
 }
 
+/// The value of a capability in a VM size's catalog entry; null if it is absent.
 pub(super) fn capability<'a>(size: &'a Value, name: &str) -> &'a Value {
     size["capabilities"]
         .items()
-        .find(|it| it["name"] == name)
-        .map_or(&Value::Null, |it| &it["value"])
+        .find(|entry| entry["name"] == name)
+        .map_or(&Value::Null, |entry| &entry["value"])
 }
 
 pub(super) fn resources(size: &Value) -> Resources {
-    let number = |name| capability(size, name).number();
-    let cpus = Some(number("vCPUsAvailable")).filter(|it| *it > 0.0).unwrap_or(number("vCPUs"));
-    let memory_mib = (number("MemoryGB") * 1024.0) as u64;
-    cloud::resources(cpus as u64, memory_mib, number("GPUs") as u64, gpu_model(size["name"].text()))
+    let capability_number = |name| capability(size, name).number();
+    // A constrained size has fewer usable vCPUs than its quota counts.
+    let available_cpus = capability_number("vCPUsAvailable");
+    let cpus = if available_cpus > 0.0 { available_cpus } else { capability_number("vCPUs") };
+    let memory_mib = (capability_number("MemoryGB") * 1024.0) as u64;
+    let gpus = capability_number("GPUs") as u64;
+    cloud::resources(cpus as u64, memory_mib, gpus, gpu_model(size["name"].text()))
 }
 
-/// The catalogue has no GPU models, but the names of all recent sizes contain one.
-fn gpu_model(size: &str) -> &str {
-    match size.split('_').collect::<Vec<_>>()[..] {
+/// The GPU model of a VM size. Azure's catalog has no GPU models, but the names of all recent sizes
+/// contain one.
+fn gpu_model(size_name: &str) -> &str {
+    match size_name.split('_').collect::<Vec<_>>()[..] {
         [_, _, .., model, _] => model,
         [_, "ND96asr", "v4"] => "A100",
         [_, "ND40rs", "v2"] => "V100",
@@ -88,7 +96,7 @@ mod tests {
 
     #[test]
     fn only_a_vm_without_power_is_stopped() {
-        for (last, power, expected) in [
+        for (provisioning_state, power_state, expected) in [
             ("Creating", "stopped", VmState::Running),
             ("Failed", "running", VmState::Running),
             ("Updating", "stopping", VmState::Running),
@@ -96,8 +104,12 @@ mod tests {
             ("Succeeded", "stopped", VmState::Stopped { reclaimed: false }),
             ("Succeeded", "deallocated", VmState::Stopped { reclaimed: true }),
         ] {
-            let view = json!({"statuses": [{"code": format!("PowerState/{power}")}]});
-            let vm = json!({"provisioningState": last, "priority": "Spot", "instanceView": view});
+            let view = json!({"statuses": [{"code": format!("PowerState/{power_state}")}]});
+            let vm = json!({
+                "provisioningState": provisioning_state,
+                "priority": "Spot",
+                "instanceView": view,
+            });
             assert_eq!(state(&json!({"properties": vm})), expected);
         }
     }

@@ -4,7 +4,7 @@ use crate::cloud::http::Http;
 use crate::cloud::patch::Patch;
 use crate::cloud::read_secret;
 use crate::cloud::rest::TokenSource;
-use crate::cloud::settings::{self, Common, Endpoint, PerPool, update};
+use crate::cloud::settings::{self, Common, Endpoint, MetadataEndpoint, PerPool, update};
 use reqwest::{Method, RequestBuilder};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -12,6 +12,10 @@ use yard_autoscaler::reconcile;
 use yard_core::provision::ProviderError;
 use yard_runtime::config::Section;
 
+/// How long Azure may take to show a new VM, unless the configuration sets another time.
+const DEFAULT_VISIBILITY_MS: u64 = 60_000;
+
+/// The settings of the `azure` driver.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) endpoint: Endpoint,
@@ -24,12 +28,14 @@ pub(super) struct Settings {
     pub(super) vms: PerPool<VmSettings>,
 }
 
+/// Where the provider gets its Azure access tokens.
 #[derive(Clone, Debug)]
 pub(super) enum Credentials {
-    ManagedIdentity { metadata: Endpoint<true>, client_id: Option<String> },
+    ManagedIdentity { metadata: MetadataEndpoint, client_id: Option<String> },
     ServicePrincipal { authority: Endpoint, tenant: String, client_id: String, secret: PathBuf },
 }
 
+/// The settings of one pool's VMs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VmSettings {
     pub(super) common: Common,
@@ -41,6 +47,7 @@ pub(super) struct VmSettings {
     pub(super) patch: Option<Patch>,
 }
 
+/// An Azure resource ID. It serializes as a reference to the resource: `{"id": "..."}`.
 #[derive(Clone, Debug, serde::Serialize)]
 pub(super) struct ResourceId {
     pub(super) id: String,
@@ -73,12 +80,12 @@ impl Settings {
         section.about("Domains from which boot logs may be downloaded");
         let boot_log_domains = section.list("boot_log_domains", 8, "\"blob.storage.azure.net\"");
         Some(Settings {
-            polling: settings::polling(section, 60_000),
+            polling: settings::polling(section, DEFAULT_VISIBILITY_MS),
             vms: PerPool::read(section, VmSettings::update),
             endpoint: endpoint?,
             subscription: subscription?,
             resource_group: resource_group?,
-            // Azure's portal writes `East US`.
+            // The Azure portal shows a location as `East US`.
             location: location?.to_lowercase().replace(' ', ""),
             credentials: credentials?,
             boot_log_domains,
@@ -87,11 +94,11 @@ impl Settings {
 }
 
 fn managed_identity(section: &mut Section<'_>) -> Option<Credentials> {
-    let metadata = settings::metadata_endpoint(section);
+    let metadata_endpoint = settings::metadata_endpoint(section);
     section.about("User-assigned identity of the provider; default: the system-assigned one");
     Some(Credentials::ManagedIdentity {
         client_id: section.optional("client_id", "a client ID"),
-        metadata: metadata?,
+        metadata: metadata_endpoint?,
     })
 }
 
@@ -99,16 +106,18 @@ fn service_principal(section: &mut Section<'_>) -> Option<Credentials> {
     let authority = section.required("authority", "\"https://login.microsoftonline.com\"");
     let tenant = section.required("tenant", "the ID of the tenant");
     let client_id = section.required("client_id", "the appId of the service principal");
-    let secret = section.required("client_secret_file", "the path of a file with its password")?;
+    let secret_file =
+        section.required("client_secret_file", "the path of a file with its password")?;
     Some(Credentials::ServicePrincipal {
         authority: authority?,
         tenant: tenant?,
         client_id: client_id?,
-        secret,
+        secret: secret_file,
     })
 }
 
 impl VmSettings {
+    /// Overrides these settings with the keys that the table has.
     fn update(&mut self, section: &mut Section<'_>) {
         const ID: &str = "a resource ID, which begins with /subscriptions/";
         self.common.update(section);
@@ -116,7 +125,7 @@ impl VmSettings {
         section.about("Public key of the account azureuser, which Azure requires");
         update(section, "ssh_public_key", &mut self.ssh_public_key, "\"ssh-rsa AAAA...\"");
         if self.ssh_public_key.take_if(|key| !key.starts_with("ssh-")).is_some() {
-            // The value may be a private key.
+            // The value is not quoted in the error, because it may be a private key.
             section.refuse(
                 "ssh_public_key",
                 "",
@@ -138,20 +147,20 @@ impl VmSettings {
 impl TokenSource for Settings {
     fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError> {
         Ok(match &self.credentials {
-            Credentials::ManagedIdentity { metadata, client_id } => {
+            Credentials::ManagedIdentity { metadata: metadata_endpoint, client_id } => {
                 let resource = self.endpoint.url("", &[]);
                 let mut query =
                     vec![("api-version", "2018-02-01"), ("resource", resource.as_str())];
                 query.extend(client_id.as_deref().map(|id| ("client_id", id)));
-                let url = metadata.url("metadata/identity/oauth2/token", &query);
+                let url = metadata_endpoint.url("metadata/identity/oauth2/token", &query);
                 http.request(Method::GET, url).header("metadata", "true")
             }
-            Credentials::ServicePrincipal { authority, tenant, client_id, secret } => {
+            Credentials::ServicePrincipal { authority, tenant, client_id, secret: secret_file } => {
                 let url = authority.url(&format!("{tenant}/oauth2/v2.0/token"), &[]);
                 http.request(Method::POST, url).form(&[
                     ("grant_type", "client_credentials"),
                     ("client_id", client_id),
-                    ("client_secret", &read_secret(secret)?),
+                    ("client_secret", &read_secret(secret_file)?),
                     ("scope", self.endpoint.url(".default", &[]).as_str()),
                 ])
             }

@@ -1,21 +1,25 @@
-//! A value that expires, and that concurrent calls fetch only once.
+//! A cache of one value that expires. Concurrent callers share one fetch.
 
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use yard_core::provision::ProviderError;
 
+/// Holds the value and the instant at which it expires.
 #[derive(Default)]
 pub(crate) struct Cache<T>(Mutex<Option<(T, Instant)>>);
 
 impl<T: Clone> Cache<T> {
-    /// The value. `fetch` returns a new one with its lifetime.
+    /// Returns the cached value. If there is none or it has expired, awaits `fetch`, which returns
+    /// a new value and its lifetime.
     pub(crate) async fn get(
         &self,
         fetch: impl Future<Output = Result<(T, Duration), ProviderError>>,
     ) -> Result<T, ProviderError> {
         let mut entry = self.0.lock().await;
-        if let Some((value, _)) = entry.as_ref().filter(|(_, until)| Instant::now() < *until) {
+        if let Some((value, expires_at)) = entry.as_ref()
+            && Instant::now() < *expires_at
+        {
             return Ok(value.clone());
         }
         let (value, lifetime) = fetch.await?;

@@ -1,7 +1,10 @@
 //! HTTP requests to a cloud.
 //!
-//! **Invariants.** Redirects are not followed. After a response with `Retry-After`, no request of
-//! the same operation starts until that time has passed.
+//! An *operation* is a label for one type of request, such as "listing VMs". It appears in errors,
+//! and is the unit of throttling.
+//!
+//! **Invariants.** Redirects are not followed. After an error response with `Retry-After`, the
+//! operation is *paused*: none of its requests starts until that time has passed.
 
 use crate::error::{chain, invalid, transient};
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
@@ -15,18 +18,20 @@ use yard_core::provision::{ErrorKind, ProviderError};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Azure's catalogue of one region has several megabytes.
+/// The size limit of a response body. Azure's catalog of one region has several megabytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// A call waits for the end of a pause up to this long. Otherwise it fails as throttled.
+/// A request waits for a pause that ends within this time. Otherwise it fails as throttled.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// A longer `Retry-After` is shortened to this.
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
 pub(crate) struct Http {
-    /// For HTTPS. It uses `HTTPS_PROXY`.
+    /// The client for HTTPS, which honors `HTTPS_PROXY`.
     proxied: Client,
-    /// For metadata services, whose answers a proxy must not see.
+    /// The client for plain HTTP, which ignores proxies: they must not see the responses of a
+    /// metadata service.
     direct: Client,
+    /// The end of each operation's pause.
     paused_until: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
@@ -37,46 +42,49 @@ pub(crate) struct Response {
 
 impl Http {
     pub(crate) fn new() -> Result<Http, ProviderError> {
-        // An error means that it is installed already.
+        // An error means that a crypto provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let build = |builder: ClientBuilder| {
+        let build_client = |builder: ClientBuilder| {
             let builder = builder.redirect(reqwest::redirect::Policy::none());
             let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(TIMEOUT);
-            let client = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION")));
-            client.build().map_err(|error| {
+            let builder = builder.user_agent(concat!("Trainyard/", env!("CARGO_PKG_VERSION")));
+            builder.build().map_err(|error| {
                 invalid(format!("cannot set up HTTPS: {}; install ca-certificates", chain(&error)))
             })
         };
-        let proxied = build(Client::builder())?;
-        let direct = build(Client::builder().no_proxy())?;
-        Ok(Http { proxied, direct, paused_until: Mutex::default() })
+        let proxied_client = build_client(Client::builder())?;
+        let direct_client = build_client(Client::builder().no_proxy())?;
+        Ok(Http { proxied: proxied_client, direct: direct_client, paused_until: Mutex::default() })
     }
 
     pub(crate) fn request(&self, method: Method, url: Url) -> RequestBuilder {
-        if url.scheme() == "https" { &self.proxied } else { &self.direct }.request(method, url)
+        let client = if url.scheme() == "https" { &self.proxied } else { &self.direct };
+        client.request(method, url)
     }
 
-    /// Sends a request, and returns the response whatever its status.
+    /// Sends a request once its operation is not paused. Returns the response even if its status is
+    /// an error.
     pub(crate) async fn send(
         &self,
         operation: &'static str,
         request: RequestBuilder,
     ) -> Result<Response, ProviderError> {
-        while let Some(left) = self.pause(operation, Duration::ZERO) {
-            if left > WAIT_MAX {
-                let left = format_duration(left.as_secs() * 1_000);
-                let message = format!("{operation} is throttled for another {left}");
+        // An extension by zero only reads the remaining time.
+        while let Some(remaining) = self.pause(operation, Duration::ZERO) {
+            if remaining > WAIT_MAX {
+                let remaining = format_duration(remaining.as_secs() * 1_000);
+                let message = format!("{operation} is throttled for another {remaining}");
                 return Err(ProviderError { kind: ErrorKind::Throttled, message: message.into() });
             }
-            sleep(left).await;
+            sleep(remaining).await;
         }
-        let failed = |error: reqwest::Error| {
-            // The rest of the URL may contain a signature.
+        let transport_error = |error: reqwest::Error| {
+            // Only the host is shown, because the rest of the URL may contain a signature.
             let host =
                 error.url().map(|url| format!(" at {}", url.authority())).unwrap_or_default();
             transient(format!("{operation}{host}: {}", chain(&error.without_url())))
         };
-        let mut response = request.send().await.map_err(failed)?;
+        let mut response = request.send().await.map_err(transport_error)?;
         let status = response.status();
         // In a successful response, the header is the polling interval of an operation.
         if let Some(value) = response.headers().get("retry-after").filter(|_| !status.is_success())
@@ -84,7 +92,7 @@ impl Http {
             self.pause(operation, retry_after(value.to_str().unwrap_or(""), SystemTime::now()));
         }
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+        while let Some(chunk) = response.chunk().await.map_err(transport_error)? {
             body.extend_from_slice(&chunk);
             if body.len() > RESPONSE_BYTES_MAX {
                 return Err(transient(format!("{operation}: the response exceeds 64 MiB")));
@@ -93,13 +101,14 @@ impl Http {
         Ok(Response { status, body: String::from_utf8_lossy(&body).into() })
     }
 
-    /// Pauses an operation for at least `time`. Returns what is left of its pause.
-    fn pause(&self, operation: &'static str, time: Duration) -> Option<Duration> {
-        let mut all = self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Makes an operation's pause last for at least `duration` from now. Returns the remaining time
+    /// of the pause; `None` if the operation is not paused.
+    fn pause(&self, operation: &'static str, duration: Duration) -> Option<Duration> {
+        let mut pause_ends = self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        let until = all.entry(operation).or_insert(now);
-        *until = (now + time).max(*until);
-        (*until > now).then(|| *until - now)
+        let ends_at = pause_ends.entry(operation).or_insert(now);
+        *ends_at = (now + duration).max(*ends_at);
+        (*ends_at > now).then(|| *ends_at - now)
     }
 }
 
@@ -109,7 +118,8 @@ impl Response {
         serde_json::from_str(&self.body).unwrap_or_default()
     }
 
-    /// The class of an error whose code says nothing more.
+    /// The error kind that the HTTP status implies, for errors without a more specific code. A
+    /// success status gets here only with an unexpected body.
     pub(crate) fn kind(&self) -> ErrorKind {
         match self.status.as_u16() {
             429 => ErrorKind::Throttled,
@@ -118,16 +128,19 @@ impl Response {
         }
     }
 
-    /// The error for a response that is not the cloud's, such as the page of a proxy.
+    /// The error for a response that is not in the cloud's format, such as a proxy's error page.
     pub(crate) fn unexpected(&self, operation: &str) -> ProviderError {
         let message = format!("{operation}: unexpected response with HTTP status {}", self.status);
         ProviderError { kind: self.kind(), message: message.into() }
     }
 }
 
+/// Parses a `Retry-After` header, which is a number of seconds or a date. An invalid one gives
+/// zero.
 fn retry_after(value: &str, now: SystemTime) -> Duration {
-    let date = || httpdate::parse_http_date(value).ok()?.duration_since(now).ok();
-    value.parse().ok().map(Duration::from_secs).or_else(date).unwrap_or_default().min(PAUSE_MAX)
+    let time_until_date = || httpdate::parse_http_date(value).ok()?.duration_since(now).ok();
+    let delay = value.parse().ok().map(Duration::from_secs).or_else(time_until_date);
+    delay.unwrap_or_default().min(PAUSE_MAX)
 }
 
 #[cfg(test)]

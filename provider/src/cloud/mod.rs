@@ -1,9 +1,9 @@
-//! What the drivers of the public clouds have in common (docs/adr/0077).
+//! Code shared by the drivers of the public clouds (docs/adr/0077).
 //!
-//! - `http`: requests, `Retry-After`, and the classes of HTTP errors
+//! - `http`: requests, `Retry-After`, and the error kinds of HTTP statuses
 //! - `rest`: JSON APIs with bearer tokens
-//! - `cache`: credentials and catalogues that expire
-//! - `settings`: endpoints, tags, and settings per pool
+//! - `cache`: a cache for credentials and catalogs, which expire
+//! - `settings`: endpoints, tags, and per-pool settings
 //! - `patch`: the operator's changes to a request
 
 pub(crate) mod cache;
@@ -24,9 +24,9 @@ use zeroize::Zeroizing;
 pub(crate) const CLUSTER_TAG: &str = "yard-cluster";
 /// The tag whose value is the name of the machine.
 pub(crate) const MACHINE_TAG: &str = "yard-machine";
-/// Pages of one list; a longer list is an error.
+/// The most pages that are fetched for one list. A longer list is an error.
 pub(crate) const PAGES_MAX: usize = 1_000;
-/// Size of a file with credentials.
+/// The size limit of a credentials file.
 const SECRET_BYTES_MAX: usize = 1 << 16;
 
 /// 64 hexadecimal digits that depend only on the cluster and the VM's name.
@@ -39,7 +39,8 @@ pub(crate) fn sha256(text: &str) -> String {
     data_encoding::HEXLOWER.encode(hash.as_ref())
 }
 
-/// The content of a file that only its owner may read.
+/// Reads a file that must be private to its owner, without its byte order mark and surrounding
+/// whitespace.
 pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderError> {
     if !path.is_absolute() {
         return Err(invalid(format!("write an absolute path instead of {}", path.display())));
@@ -49,8 +50,8 @@ pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<String>, ProviderErro
     Ok(Zeroizing::new(text.trim_start_matches('\u{feff}').trim().into()))
 }
 
-/// The resources of a shape from a catalogue. `model` is a product name such as `A100`.
-pub(crate) fn resources(cpus: u64, memory_mib: u64, gpus: u64, model: &str) -> Resources {
+/// The resources of a shape from a cloud's catalog. `gpu_model` is a product name such as `A100`.
+pub(crate) fn resources(cpus: u64, memory_mib: u64, gpus: u64, gpu_model: &str) -> Resources {
     Resources {
         amounts: Amounts {
             cpu_milli: cpus.saturating_mul(1_000),
@@ -58,27 +59,31 @@ pub(crate) fn resources(cpus: u64, memory_mib: u64, gpus: u64, model: &str) -> R
             ..Amounts::ZERO
         },
         gpus: gpus.try_into().unwrap_or(u16::MAX),
-        gpu_model: if gpus == 0 { "".into() } else { yard_common::gpu::model_name(model).into() },
+        gpu_model: if gpus == 0 {
+            "".into()
+        } else {
+            yard_common::gpu::model_name(gpu_model).into()
+        },
         gpu_memory: Bytes(0),
         ..Resources::default()
     }
 }
 
-/// The error of a create call whose name belongs to somebody else's VM.
+/// The error of a create call when a VM outside this cluster has the same name.
 pub(crate) fn name_in_use(key: &VmKey) -> ProviderError {
     invalid(format!("a VM named {} exists, and does not belong to this cluster", key.name))
 }
 
-/// The error of a call that needs a VM which does not exist.
+/// The error of a call on a VM that does not exist.
 pub(crate) fn no_such_vm(key: &VmKey) -> ProviderError {
     invalid(format!("this cluster has no VM named {}", key.name))
 }
 
-/// Reads the fields of responses, nearly all of which are optional.
+/// Lenient accessors for the fields of responses, nearly all of which are optional.
 pub(crate) trait Json {
     /// The string; empty if absent.
     fn text(&self) -> &str;
-    /// The entries; none if absent.
+    /// The entries of the array; empty if absent.
     fn items(&self) -> std::slice::Iter<'_, Value>;
     /// The number, which may be written as a string; 0 if absent.
     fn number(&self) -> f64;
@@ -90,7 +95,7 @@ impl Json for Value {
     }
 
     fn items(&self) -> std::slice::Iter<'_, Value> {
-        self.as_array().map(|all| all.iter()).unwrap_or_default()
+        self.as_array().map(|entries| entries.iter()).unwrap_or_default()
     }
 
     fn number(&self) -> f64 {

@@ -25,18 +25,25 @@ impl FromStr for Patch {
 }
 
 impl Patch {
-    /// Changes a request, except at the JSON pointers in `protected`.
-    pub(crate) fn apply(&self, body: &mut Value, protected: &[&str]) -> Result<(), ProviderError> {
-        let before = body.clone();
+    /// Patches a request body. Fails if that changes the value at one of the `protected_pointers`.
+    pub(crate) fn apply(
+        &self,
+        body: &mut Value,
+        protected_pointers: &[&str],
+    ) -> Result<(), ProviderError> {
+        let original = body.clone();
         match self {
             Patch::Merge(patch) => json_patch::merge(body, patch),
             Patch::Operations(patch) => json_patch::patch(body, patch)
                 .map_err(|error| invalid(format!("the setting `patch` does not apply: {error}")))?,
         }
-        match protected.iter().find(|at| before.pointer(at) != body.pointer(at)) {
+        match protected_pointers
+            .iter()
+            .find(|pointer| original.pointer(pointer) != body.pointer(pointer))
+        {
             None => Ok(()),
-            Some(at) => Err(invalid(format!(
-                "the setting `patch` changes {at}, which the cluster needs to manage the VM; \
+            Some(pointer) => Err(invalid(format!(
+                "the setting `patch` changes {pointer}, which the cluster needs to manage the VM; \
                  remove that change (an object replaces whole lists: to extend one, write a JSON \
                  Patch)"
             ))),
@@ -44,23 +51,23 @@ impl Patch {
     }
 }
 
-/// The objects in the list at a JSON pointer.
+/// The objects in the array at a JSON pointer.
 pub(crate) fn objects<'a>(
     body: &'a mut Value,
-    at: &str,
+    pointer: &str,
 ) -> impl Iterator<Item = &'a mut Value> + use<'a> {
-    let list = body.pointer_mut(at).and_then(Value::as_array_mut);
-    list.into_iter().flatten().filter(|entry| entry.is_object())
+    let array = body.pointer_mut(pointer).and_then(Value::as_array_mut);
+    array.into_iter().flatten().filter(|entry| entry.is_object())
 }
 
 /// Sets a field of the object at a JSON pointer, unless the operator has set it.
-pub(crate) fn set_default(body: &mut Value, at: &str, key: &str, value: impl Into<Value>) {
-    if let Some(Value::Object(object)) = body.pointer_mut(at) {
+pub(crate) fn set_default(body: &mut Value, pointer: &str, key: &str, value: impl Into<Value>) {
+    if let Some(Value::Object(object)) = body.pointer_mut(pointer) {
         object.entry(key).or_insert(value.into());
     }
 }
 
-/// Removes the fields of settings that are not set.
+/// Recursively removes null fields, which come from settings that are not set.
 pub(crate) fn remove_nulls(body: &mut Value) {
     if let Some(object) = body.as_object_mut() {
         object.retain(|_, value| !value.is_null());

@@ -1,4 +1,4 @@
-//! A JSON API with OAuth bearer tokens, as Azure and Google have.
+//! A client for JSON APIs with OAuth bearer tokens, such as those of Azure and Google Cloud.
 
 use super::Json;
 use super::cache::Cache;
@@ -14,11 +14,13 @@ const TOKEN_SECONDS_MAX: u64 = 3_600;
 
 /// A way to get access tokens.
 pub(crate) trait TokenSource: Send + Sync {
-    /// The request for a token. It reads secrets anew, so they can be rotated without a restart.
+    /// Builds the request for a token. Secrets are read each time, so they can be rotated without a
+    /// restart.
     fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError>;
 }
 
-/// Turns the `error` object of a response into an error, given the class that its status suggests.
+/// Converts the `error` object of a response into an error. The second argument is the kind that
+/// the HTTP status implies.
 pub(crate) type Classify = fn(&Value, ErrorKind) -> ProviderError;
 
 pub(crate) struct Rest {
@@ -29,17 +31,19 @@ pub(crate) struct Rest {
 }
 
 impl Rest {
-    /// Fails if a file with credentials cannot be read. Sends nothing.
+    /// Creates a client without sending a request. Fails if a credentials file cannot be read.
     pub(crate) fn new(
-        source: Box<dyn TokenSource>,
-        classify: Classify,
+        token_source: Box<dyn TokenSource>,
+        classify_error: Classify,
     ) -> Result<Rest, ProviderError> {
         let http = Http::new()?;
-        drop(source.request(&http)?);
-        Ok(Rest { http, source, token: Cache::default(), classify })
+        // Building a token request reads the credentials.
+        drop(token_source.request(&http)?);
+        Ok(Rest { http, source: token_source, token: Cache::default(), classify: classify_error })
     }
 
-    /// Sends a request, and returns the response whatever its status. A `PUT` never updates.
+    /// Sends a request, and returns the response even if its status is an error. After a 401,
+    /// retries once with a new token. A `PUT` only creates: it never updates an existing resource.
     async fn send(
         &self,
         operation: &'static str,
@@ -58,7 +62,7 @@ impl Rest {
                 Some(body) => {
                     request.header("content-type", "application/json").body(body.to_string())
                 }
-                // Both clouds answer 411 otherwise.
+                // Without this header, both clouds return 411 (Length Required).
                 None if method == Method::POST => request.header("content-length", 0),
                 None => request,
             };
@@ -71,6 +75,7 @@ impl Rest {
         }
     }
 
+    /// Sends a request, and returns its JSON response or the classified error.
     pub(crate) async fn call(
         &self,
         operation: &'static str,
@@ -78,8 +83,9 @@ impl Rest {
         url: Url,
         body: Option<&Value>,
     ) -> Result<Value, ProviderError> {
-        let is_read = method == Method::GET;
-        self.result(operation, &self.send(operation, method, url, body).await?, is_read)
+        let requires_body = method == Method::GET;
+        let response = self.send(operation, method, url, body).await?;
+        self.result(operation, &response, requires_body)
     }
 
     pub(crate) async fn get(
@@ -97,7 +103,11 @@ impl Rest {
         url: Url,
     ) -> Result<Option<Value>, ProviderError> {
         let response = self.send(operation, Method::GET, url, None).await?;
-        (!is_not_found(&response)).then(|| self.result(operation, &response, true)).transpose()
+        if is_not_found(&response) {
+            return Ok(None);
+        }
+        let requires_body = true;
+        self.result(operation, &response, requires_body).map(Some)
     }
 
     /// Starts to delete a resource. Returns whether it existed.
@@ -110,22 +120,27 @@ impl Rest {
         if is_not_found(&response) || response.status == StatusCode::NO_CONTENT {
             return Ok(false);
         }
-        self.result(operation, &response, false).map(|_| true)
+        let requires_body = false;
+        self.result(operation, &response, requires_body).map(|_| true)
     }
 
+    /// The JSON body of a successful response, or the error that the response reports. An empty
+    /// body is returned as null, unless `requires_body`.
     fn result(
         &self,
         operation: &str,
         response: &Response,
-        is_read: bool,
+        requires_body: bool,
     ) -> Result<Value, ProviderError> {
         let body = response.json();
-        match response.status.is_success() {
-            true if !body.is_null() || !is_read && response.body.is_empty() => Ok(body),
-            false if body["error"].is_object() => {
-                Err((self.classify)(&body["error"], response.kind()))
-            }
-            _ => Err(response.unexpected(operation)),
+        let is_success = response.status.is_success();
+        let is_valid_body = !body.is_null() || (!requires_body && response.body.is_empty());
+        if is_success && is_valid_body {
+            Ok(body)
+        } else if !is_success && body["error"].is_object() {
+            Err((self.classify)(&body["error"], response.kind()))
+        } else {
+            Err(response.unexpected(operation))
         }
     }
 
@@ -134,8 +149,8 @@ impl Rest {
         let response = self.http.send(OPERATION, self.source.request(&self.http)?).await?;
         let body = response.json();
         if let Some(token) = body["access_token"].as_str() {
-            let seconds = (body["expires_in"].number() as u64 / 2).min(TOKEN_SECONDS_MAX);
-            return Ok((Zeroizing::new(token.into()), Duration::from_secs(seconds)));
+            let cache_seconds = (body["expires_in"].number() as u64 / 2).min(TOKEN_SECONDS_MAX);
+            return Ok((Zeroizing::new(token.into()), Duration::from_secs(cache_seconds)));
         }
         let Some(code) = body["error"].as_str() else { return Err(response.unexpected(OPERATION)) };
         let detail = body["error_description"].text().lines().next().unwrap_or_default();
@@ -144,8 +159,8 @@ impl Rest {
     }
 }
 
-/// Whether the cloud says that the resource does not exist. The 404 of a proxy proves nothing, and
-/// neither does that of a subscription which the credentials cannot see.
+/// Whether the cloud itself reports that the resource does not exist. A 404 from a proxy does not
+/// prove that, nor does a 404 for a subscription that the credentials cannot access.
 fn is_not_found(response: &Response) -> bool {
     response.status == StatusCode::NOT_FOUND && {
         let error = &response.json()["error"];

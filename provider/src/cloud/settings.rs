@@ -15,31 +15,35 @@ use yard_common::spec::nearest;
 use yard_core::provision::{Capacity, ProviderError};
 use yard_runtime::config::Section;
 
-/// Azure and EC2 allow 50 tags, and the cluster needs some.
+/// The most tags that the operator can set. Azure and EC2 allow 50, and the provider adds its own.
 const TAGS_MAX: usize = 40;
-/// Pools with settings of their own.
+/// The most pools that can have their own table.
 const POOLS_MAX: usize = 256;
 
-/// The URL of a service. With `METADATA`, plain HTTP is allowed to hosts other than this one.
+/// The URL of a service. It must use HTTPS, unless its host is a loopback address or it is a
+/// metadata service (`IS_METADATA`).
 #[derive(Clone, Debug)]
-pub(crate) struct Endpoint<const METADATA: bool = false>(Url);
+pub(crate) struct Endpoint<const IS_METADATA: bool = false>(Url);
 
-impl<const METADATA: bool> FromStr for Endpoint<METADATA> {
+/// The URL of a cloud's instance metadata service, which uses plain HTTP.
+pub(crate) type MetadataEndpoint = Endpoint<true>;
+
+impl<const IS_METADATA: bool> FromStr for Endpoint<IS_METADATA> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let url = Url::parse(text).map_err(|error| error.to_string())?;
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let is_local = host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        let is_loopback = host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         match url.scheme() {
             "https" => Ok(Endpoint(url)),
-            "http" if METADATA || is_local => Ok(Endpoint(url)),
+            "http" if IS_METADATA || is_loopback => Ok(Endpoint(url)),
             _ => Err("credentials are sent only over HTTPS, or to a loopback address".into()),
         }
     }
 }
 
-impl<const METADATA: bool> Endpoint<METADATA> {
+impl<const IS_METADATA: bool> Endpoint<IS_METADATA> {
     /// The URL of a path below the endpoint. No argument can change the host.
     pub(crate) fn url(&self, path: &str, query: &[(&str, &str)]) -> Url {
         let mut url = self.0.clone();
@@ -56,12 +60,13 @@ impl<const METADATA: bool> Endpoint<METADATA> {
         self.0.host_str().unwrap_or_default().trim_matches(['[', ']'])
     }
 
+    /// Whether `url` has the endpoint's scheme, host and port.
     pub(crate) fn contains(&self, url: &Url) -> bool {
         url.origin() == self.0.origin()
     }
 }
 
-/// `KEY=VALUE`.
+/// A setting of the form `KEY=VALUE`.
 #[derive(Clone, Debug)]
 pub(crate) struct Pair(pub(crate) String, pub(crate) String);
 
@@ -81,21 +86,22 @@ impl Display for Pair {
     }
 }
 
-/// Replaces a value if the table has the key. An empty string removes the value.
+/// Replaces `value` if the table has the key. An empty string clears it. `expected` describes valid
+/// values in error messages.
 pub(crate) fn update<T: FromStr<Err: Display>>(
     section: &mut Section<'_>,
     key: &'static str,
     value: &mut Option<T>,
-    what: &str,
+    expected: &str,
 ) {
-    let Some(text) = section.optional::<String>(key, what) else { return };
+    let Some(text) = section.optional::<String>(key, expected) else { return };
     match (!text.is_empty()).then(|| text.trim().parse::<T>()).transpose() {
-        Ok(new) => *value = new,
-        Err(error) => section.refuse(key, &text, &error.to_string(), &format!("write {what}")),
+        Ok(new_value) => *value = new_value,
+        Err(error) => section.refuse(key, &text, &error.to_string(), &format!("write {expected}")),
     }
 }
 
-/// The error for a setting that a pool needs.
+/// The error for a required setting that a pool lacks.
 pub(crate) fn missing(key: &str, pool: &str) -> ProviderError {
     invalid(format!("pool {pool} has no `{key}`; set it in the provider's configuration"))
 }
@@ -127,6 +133,7 @@ impl Default for Common {
 }
 
 impl Common {
+    /// Overrides these settings with the keys that the table has.
     pub(crate) fn update(&mut self, section: &mut Section<'_>) {
         section.about("Image with cloud-init and a GPU driver, for pools without --vm-image");
         update(section, "image", &mut self.image, "the cloud's name for an image");
@@ -141,8 +148,9 @@ impl Common {
         update(section, "identity", &mut self.identity, "the cloud's name for an identity");
         section.about("Tags or labels of the VMs");
         for tag in section.list::<Pair>("tags", TAGS_MAX, "\"KEY=VALUE\"") {
-            if tag.0.to_lowercase().starts_with("yard-") {
-                section.refuse("tags", &tag.0, "the prefix yard- is reserved", "rename the tag");
+            let Pair(key, _) = &tag;
+            if key.to_lowercase().starts_with("yard-") {
+                section.refuse("tags", key, "the prefix yard- is reserved", "rename the tag");
             }
             self.tags.push(tag);
         }
@@ -152,6 +160,7 @@ impl Common {
         update(section, "reservation", &mut self.reservation, "the cloud's name for a reservation");
     }
 
+    /// The VM's image: the pool's `--vm-image`, or else the configured one.
     pub(crate) fn image<'a>(&'a self, vm: &'a NewVm) -> Result<&'a str, ProviderError> {
         let image = vm.bootstrap.vm_image.as_deref().or(self.image.as_deref());
         image.ok_or_else(|| missing("image", &vm.pool))
@@ -161,23 +170,26 @@ impl Common {
         self.disk.0.div_ceil(1 << 30)
     }
 
+    /// The capacity reservation, if the VM is to use reserved capacity.
     pub(crate) fn reservation(&self, vm: &NewVm) -> Option<&str> {
         self.reservation.as_deref().filter(|_| vm.capacity == Capacity::Reserved)
     }
 
-    /// The operator's tags, and those of the cluster.
+    /// The operator's tags, and the tags that identify the VM's cluster, machine and pool.
     pub(crate) fn tags(&self, vm: &NewVm) -> BTreeMap<&str, String> {
-        let own = [
+        let cluster_tags = [
             (CLUSTER_TAG, vm.key.cluster.to_string()),
             (MACHINE_TAG, vm.key.name.to_string()),
             ("yard-pool", vm.pool.to_lowercase().replace('.', "-")),
         ];
-        self.tags.iter().map(|Pair(key, value)| (&**key, value.clone())).chain(own).collect()
+        let operator_tags = self.tags.iter().map(|Pair(key, value)| (&**key, value.clone()));
+        operator_tags.chain(cluster_tags).collect()
     }
 
-    /// Reports a reservation that the pool will not use, or the lack of one.
+    /// Warns of a reservation that the pool does not use, and of a `--reserved` pool without one.
     pub(crate) fn check(&self, vm: &NewVm, report: &mut Report) {
-        let problem = match (&self.reservation, vm.capacity == Capacity::Reserved) {
+        let is_reserved = vm.capacity == Capacity::Reserved;
+        let problem = match (&self.reservation, is_reserved) {
             (Some(name), false) => {
                 format!("{name} is not used, because the pool is not --reserved")
             }
@@ -196,13 +208,16 @@ pub(crate) struct PerPool<T> {
 }
 
 impl<T: Clone + Default> PerPool<T> {
-    pub(crate) fn read(section: &mut Section<'_>, update: fn(&mut T, &mut Section<'_>)) -> Self {
+    pub(crate) fn read(
+        section: &mut Section<'_>,
+        override_from: fn(&mut T, &mut Section<'_>),
+    ) -> Self {
         let mut default = T::default();
-        update(&mut default, section);
+        override_from(&mut default, section);
         let pools = section.named("pools", POOLS_MAX, |name, table| {
-            let mut own = default.clone();
-            update(&mut own, table);
-            (name.to_string(), own)
+            let mut pool_settings = default.clone();
+            override_from(&mut pool_settings, table);
+            (name.to_string(), pool_settings)
         });
         PerPool { default, pools: pools.into_iter().collect() }
     }
@@ -215,7 +230,7 @@ impl<T: Clone + Default> PerPool<T> {
         self.pools.keys().map(String::as_str).collect()
     }
 
-    /// Reports the tables that match none of the provider's pools.
+    /// Warns of tables that match none of the provider's pools.
     pub(crate) fn check(&self, pools: &[String], report: &mut Report) {
         for name in self.pools.keys().filter(|name| !pools.contains(name)) {
             let problem =
@@ -225,9 +240,13 @@ impl<T: Clone + Default> PerPool<T> {
     }
 }
 
-pub(crate) fn polling(section: &mut Section<'_>, visibility_ms: u64) -> reconcile::Settings {
+/// Reads the reconciler's polling settings.
+pub(crate) fn polling(
+    section: &mut Section<'_>,
+    default_visibility_ms: u64,
+) -> reconcile::Settings {
     section.about("How long the cloud may take to show a new VM");
-    let visibility_ms = section.duration_ms("visibility_ms", visibility_ms, 0..=3_600_000);
+    let visibility_ms = section.duration_ms("visibility_ms", default_visibility_ms, 0..=3_600_000);
     section.about("Time between two lists of the cluster's VMs");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
     reconcile::Settings { visibility_ms, list_interval_ms }
@@ -236,27 +255,31 @@ pub(crate) fn polling(section: &mut Section<'_>, visibility_ms: u64) -> reconcil
 /// Reads the settings of one kind of credentials.
 pub(crate) type ReadCredentials<T> = fn(&mut Section<'_>) -> Option<T>;
 
-/// Reads `credentials`, and the settings of the kind that it names. There is no default.
+/// Reads the required key `credentials`, and then the settings of the kind that it names. `kinds`
+/// has the name and the reader of each kind.
 pub(crate) fn credentials<T>(
     section: &mut Section<'_>,
     kinds: [(&str, ReadCredentials<T>); 2],
 ) -> Option<T> {
-    let what = format!("\"{}\" or \"{}\"", kinds[0].0, kinds[1].0);
+    let [(first_name, read_first), (second_name, _)] = kinds;
+    let expected = format!("\"{first_name}\" or \"{second_name}\"");
     section.about("How the provider authenticates; the second kind has other settings");
-    let Some(name) = section.required::<String>("credentials", &what) else {
-        // A template lists the settings of the first kind.
-        return kinds[0].1(section).and(None);
+    let Some(name) = section.required::<String>("credentials", &expected) else {
+        // The first kind is read anyway, so that a generated configuration lists its settings.
+        return read_first(section).and(None);
     };
-    let meant = nearest(&name, kinds.iter().map(|(known, _)| *known));
-    if meant != Some(&name) {
-        let fix = format!("write {}", meant.map_or(what, |meant| format!("\"{meant}\"")));
+    let nearest_name = nearest(&name, kinds.iter().map(|(kind_name, _)| *kind_name));
+    if nearest_name != Some(&name) {
+        let suggestion = nearest_name.map_or(expected, |kind_name| format!("\"{kind_name}\""));
+        let fix = format!("write {suggestion}");
         section.refuse("credentials", &name, "unknown kind of credentials", &fix);
     }
     // The settings of a misspelled kind are read too, or they would be reported as unknown.
-    kinds.iter().find(|(known, _)| Some(*known) == meant)?.1(section)
+    let (_, read_kind) = kinds.iter().find(|(kind_name, _)| Some(*kind_name) == nearest_name)?;
+    read_kind(section)
 }
 
-pub(crate) fn metadata_endpoint(section: &mut Section<'_>) -> Option<Endpoint<true>> {
+pub(crate) fn metadata_endpoint(section: &mut Section<'_>) -> Option<MetadataEndpoint> {
     section.about("Metadata service of the VM on which the provider runs");
     section.required("metadata_endpoint", "\"http://169.254.169.254\"")
 }

@@ -1,4 +1,4 @@
-//! `yard pool check` on Google Cloud. It only reads.
+//! `yard pool check` on Google Cloud. It makes only read calls.
 
 use super::{Gcp, request};
 use crate::check::{Quota, Report};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use yard_core::provision::{Capacity, PoolCheck, ProviderError};
 
-/// What the provider does in its project.
+/// The permissions that the provider needs in its project.
 const PERMISSIONS: &[&str] = &[
     "compute.disks.create",
     "compute.disks.setLabels",
@@ -24,21 +24,21 @@ const PERMISSIONS: &[&str] = &[
     "compute.zoneOperations.list",
 ];
 
-/// The resources that one check has read, by path.
+/// The resources that one check has fetched, by path.
 type Seen = BTreeMap<String, Result<Value, ProviderError>>;
 
 impl Gcp {
     pub(super) async fn check_pool(&self, pool: &PoolCheck, vms: &[NewVm], report: &mut Report) {
-        let all = &self.settings;
-        let seen = &mut Seen::new();
-        let common = &all.vms.of(&pool.name).common;
-        all.vms.check(&pool.pools, report);
+        let settings = &self.settings;
+        let cache = &mut Seen::new();
+        let common = &settings.vms.of(&pool.name).common;
+        settings.vms.check(&pool.pools, report);
         common.check(&vms[0], report);
-        let project = format!("projects/{}", all.project);
-        match &all.resource_manager {
+        let project_path = format!("projects/{}", settings.project);
+        match &settings.resource_manager {
             Some(endpoint) => {
-                let url = endpoint.url(&format!("v1/{project}:testIamPermissions"), &[]);
-                self.check_permissions(url, &project, PERMISSIONS, report).await;
+                let url = endpoint.url(&format!("v1/{project_path}:testIamPermissions"), &[]);
+                self.check_permissions(url, &project_path, PERMISSIONS, report).await;
             }
             None => report.warn(
                 "permissions",
@@ -49,67 +49,72 @@ impl Gcp {
             let Some(machine_type) = report.require("shape", self.machine_type(vm).await) else {
                 continue;
             };
-            if let Some(body) = report.require("settings", request::body(vm, all, &machine_type)) {
-                self.check_references(vm, &body, seen, report).await;
+            if let Some(body) =
+                report.require("settings", request::body(vm, settings, &machine_type))
+            {
+                self.check_references(vm, &body, cache, report).await;
             }
-            if let Some(name) = common.reservation(vm) {
-                let owner = name.split('/').nth(1).unwrap_or(&all.project);
-                let zone = all.zone_of(&vm.key);
-                let name = base_name(name);
+            if let Some(reservation) = common.reservation(vm) {
+                // A shared reservation is written as `projects/OWNER/reservations/NAME`.
+                let owner = reservation.split('/').nth(1).unwrap_or(&settings.project);
+                let zone = settings.zone_of(&vm.key);
+                let name = base_name(reservation);
                 let path =
                     format!("projects/{owner}/zones/{}/reservations/{name}", base_name(&zone));
-                report.record("reservation", self.read(&path, seen).await.map(|_| path));
+                report.record("reservation", self.read(&path, cache).await.map(|_| path));
+                // The reservation itself counts against the quotas.
                 continue;
             }
             let mut quotas = Vec::new();
-            for path in [&project, &all.region_of(&vm.key)] {
-                let found =
-                    report.require("quota", self.read(path, seen).await).unwrap_or_default();
-                quotas.extend(found["quotas"].items().cloned());
+            for path in [&project_path, &settings.region_of(&vm.key)] {
+                let resource =
+                    report.require("quota", self.read(path, cache).await).unwrap_or_default();
+                quotas.extend(resource["quotas"].items().cloned());
             }
             check_quotas(pool, vm, &machine_type, &quotas, report);
         }
     }
 
-    async fn read(&self, path: &str, seen: &mut Seen) -> Result<Value, ProviderError> {
-        if !seen.contains_key(path) {
-            seen.insert(path.into(), self.api.get("getting a resource", self.url(path, &[])).await);
+    async fn read(&self, path: &str, cache: &mut Seen) -> Result<Value, ProviderError> {
+        if !cache.contains_key(path) {
+            cache
+                .insert(path.into(), self.api.get("getting a resource", self.url(path, &[])).await);
         }
-        seen[path].clone()
+        cache[path].clone()
     }
 
     async fn check_permissions(
         &self,
         url: reqwest::Url,
         scope: &str,
-        needed: &[&str],
+        required: &[&str],
         report: &mut Report,
     ) {
-        let body = json!({"permissions": needed});
-        let answer = self.api.call("testing permissions", Method::POST, url, Some(&body)).await;
-        if let Some(granted) = report.require("permissions", answer) {
-            report.permissions(scope, needed, |one| {
-                granted["permissions"].items().any(|it| it == one)
+        let body = json!({"permissions": required});
+        let result = self.api.call("testing permissions", Method::POST, url, Some(&body)).await;
+        if let Some(response) = report.require("permissions", result) {
+            report.permissions(scope, required, |permission| {
+                response["permissions"].items().any(|granted| granted == permission)
             });
         }
     }
 
-    /// Checks the resources that a request names.
+    /// Checks the image, subnets and placement policies that a create request refers to.
     async fn check_references(
         &self,
         vm: &NewVm,
         body: &Value,
-        seen: &mut Seen,
+        cache: &mut Seen,
         report: &mut Report,
     ) {
         let disk = &body["disks"][0]["initializeParams"];
-        let image = self.read(disk["sourceImage"].text(), seen).await.and_then(|image| {
+        let image = self.read(disk["sourceImage"].text(), cache).await.and_then(|image| {
             let name = image["name"].text();
-            let gib = image["diskSizeGb"].number();
-            if gib <= disk["diskSizeGb"].number() {
+            let image_gib = image["diskSizeGb"].number();
+            if image_gib <= disk["diskSizeGb"].number() {
                 Ok(name.into())
             } else {
-                Err(invalid(format!("{name} needs a `disk` of at least {gib}GiB")))
+                Err(invalid(format!("{name} needs a `disk` of at least {image_gib}GiB")))
             }
         });
         report.record("image", image);
@@ -117,8 +122,8 @@ impl Gcp {
         for nic in body["networkInterfaces"].items() {
             let path =
                 self.settings.resource(&format!("{region}/subnetworks"), nic["subnetwork"].text());
-            let is_new = !seen.contains_key(&path);
-            let Some(subnet) = report.require("subnet", self.read(&path, seen).await) else {
+            let is_first_use = !cache.contains_key(&path);
+            let Some(subnet) = report.require("subnet", self.read(&path, cache).await) else {
                 continue;
             };
             if base_name(subnet["region"].text()) == base_name(&region) {
@@ -126,21 +131,17 @@ impl Gcp {
             } else {
                 report.fail("subnet", format!("{path} is not in {}", base_name(&region)))
             }
-            if is_new {
-                let mut needed = vec!["compute.subnetworks.use"];
-                needed
-                    .extend(nic.get("accessConfigs").map(|_| "compute.subnetworks.useExternalIp"));
-                self.check_permissions(
-                    self.url(&format!("{path}/testIamPermissions"), &[]),
-                    &path,
-                    &needed,
-                    report,
-                )
-                .await;
+            if is_first_use {
+                let mut required = vec!["compute.subnetworks.use"];
+                if nic.get("accessConfigs").is_some() {
+                    required.push("compute.subnetworks.useExternalIp");
+                }
+                let url = self.url(&format!("{path}/testIamPermissions"), &[]);
+                self.check_permissions(url, &path, &required, report).await;
             }
         }
         for path in body["resourcePolicies"].items().map(Json::text) {
-            report.record("placement", self.read(path, seen).await.map(|_| path.into()));
+            report.record("placement", self.read(path, cache).await.map(|_| path.into()));
         }
     }
 }
@@ -152,11 +153,11 @@ fn check_quotas(
     quotas: &[Value],
     report: &mut Report,
 ) {
-    let find = |metric: &str| quotas.iter().find(|quota| quota["metric"] == metric);
+    let find_quota = |metric: &str| quotas.iter().find(|quota| quota["metric"] == metric);
     // Spot VMs use the standard quota until a project has been granted a preemptible one.
-    let spot = |metric: &str| {
-        find(&format!("PREEMPTIBLE_{metric}"))
-            .filter(|it| vm.capacity == Capacity::Spot && it["limit"].number() > 0.0)
+    let find_spot_quota = |metric: &str| {
+        find_quota(&format!("PREEMPTIBLE_{metric}"))
+            .filter(|quota| vm.capacity == Capacity::Spot && quota["limit"].number() > 0.0)
     };
     let accelerator = &machine_type["accelerators"][0];
     let cpus = machine_type["guestCpus"].number();
@@ -165,19 +166,19 @@ fn check_quotas(
     let (regional, global, per_vm) = if gpus > 0.0 {
         let model = accelerator["guestAcceleratorType"].text().replace("tesla-", "");
         let metric = format!("{}_GPUS", model.replace('-', "_").to_uppercase());
-        (spot(&metric).or(find(&metric)), find("GPUS_ALL_REGIONS"), gpus)
+        (find_spot_quota(&metric).or(find_quota(&metric)), find_quota("GPUS_ALL_REGIONS"), gpus)
     } else {
         let series = vm.offering.shape.split('-').next().unwrap_or_default().to_uppercase();
         let metric =
             if matches!(&*series, "N1" | "E2") { "CPUS".into() } else { format!("{series}_CPUS") };
-        (spot("CPUS").or(find(&metric)), find("CPUS_ALL_REGIONS"), cpus)
+        (find_spot_quota("CPUS").or(find_quota(&metric)), find_quota("CPUS_ALL_REGIONS"), cpus)
     };
     if regional.is_none() {
         let problem = "Compute Engine does not report its regional quota; see the console";
         report.warn("quota", format!("{}: {problem}", vm.offering.shape));
     }
     // A limit of -1 means that there is none.
-    for quota in regional.into_iter().chain(global).filter(|it| it["limit"].number() >= 0.0) {
+    for quota in regional.into_iter().chain(global).filter(|quota| quota["limit"].number() >= 0.0) {
         let name = quota["metric"].text();
         let limit = quota["limit"].number();
         report.quota(pool, vm, Quota { name, limit, used: Some(quota["usage"].number()), per_vm });

@@ -2,7 +2,7 @@
 
 use crate::cloud::http::Http;
 use crate::cloud::rest::TokenSource;
-use crate::cloud::settings::{self, Endpoint};
+use crate::cloud::settings::{self, Endpoint, MetadataEndpoint};
 use crate::cloud::{Json, read_secret};
 use crate::error::invalid;
 use data_encoding::BASE64URL_NOPAD;
@@ -17,10 +17,12 @@ use yard_runtime::config::Section;
 
 pub(super) const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
 
+/// Where the provider gets its Google Cloud access tokens.
 #[derive(Clone, Debug)]
 pub(super) enum Credentials {
     /// The service account of the VM on which the provider runs.
-    Attached(Endpoint<true>),
+    Attached(MetadataEndpoint),
+    /// The JSON key of a service account.
     KeyFile(PathBuf),
 }
 
@@ -29,11 +31,11 @@ impl Credentials {
         settings::credentials(
             section,
             [
-                ("attached-service-account", |it| {
-                    settings::metadata_endpoint(it).map(Credentials::Attached)
+                ("attached-service-account", |section| {
+                    settings::metadata_endpoint(section).map(Credentials::Attached)
                 }),
-                ("service-account-key", |it| {
-                    it.required("key_file", "the path of a JSON key").map(Credentials::KeyFile)
+                ("service-account-key", |section| {
+                    section.required("key_file", "the path of a JSON key").map(Credentials::KeyFile)
                 }),
             ],
         )
@@ -43,9 +45,9 @@ impl Credentials {
 impl TokenSource for Credentials {
     fn request(&self, http: &Http) -> Result<RequestBuilder, ProviderError> {
         match self {
-            Credentials::Attached(metadata) => {
-                let url =
-                    metadata.url("computeMetadata/v1/instance/service-accounts/default/token", &[]);
+            Credentials::Attached(metadata_endpoint) => {
+                let url = metadata_endpoint
+                    .url("computeMetadata/v1/instance/service-accounts/default/token", &[]);
                 Ok(http.request(Method::GET, url).header("metadata-flavor", "Google"))
             }
             Credentials::KeyFile(path) => exchange(http, &read_secret(path)?).ok_or_else(|| {
@@ -59,33 +61,34 @@ impl TokenSource for Credentials {
     }
 }
 
-/// The request that exchanges a signed JWT for a token (RFC 7523).
-fn exchange(http: &Http, file: &str) -> Option<RequestBuilder> {
-    let file: Value = serde_json::from_str(file).ok()?;
-    let endpoint: Endpoint = file["token_uri"].text().parse().ok()?;
-    let key = PrivatePkcs8KeyDer::from_pem_slice(file["private_key"].text().as_bytes()).ok()?;
+/// Builds the request that exchanges a signed JWT for an access token (RFC 7523). Returns `None` if
+/// `key_json` is not a valid service account key.
+fn exchange(http: &Http, key_json: &str) -> Option<RequestBuilder> {
+    let key_file: Value = serde_json::from_str(key_json).ok()?;
+    let endpoint: Endpoint = key_file["token_uri"].text().parse().ok()?;
+    let key = PrivatePkcs8KeyDer::from_pem_slice(key_file["private_key"].text().as_bytes()).ok()?;
     let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).ok()?;
-    let now = UNIX_EPOCH.elapsed().ok()?.as_secs();
-    let header = json!({"alg": "RS256", "typ": "JWT", "kid": file["private_key_id"]});
+    let now_seconds = UNIX_EPOCH.elapsed().ok()?.as_secs();
+    let header = json!({"alg": "RS256", "typ": "JWT", "kid": key_file["private_key_id"]});
     let claims = json!({
-        "iss": file["client_email"],
-        "aud": file["token_uri"],
+        "iss": key_file["client_email"],
+        "aud": key_file["token_uri"],
         "scope": SCOPE,
-        "iat": now,
-        "exp": now + 3_600,
+        "iat": now_seconds,
+        "exp": now_seconds + 3_600,
     });
-    let signed =
-        [header, claims].map(|it| BASE64URL_NOPAD.encode(it.to_string().as_bytes())).join(".");
+    let signing_input =
+        [header, claims].map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");
     let mut signature = vec![0; key.public().modulus_len()];
     key.sign(
         &RSA_PKCS1_SHA256,
         &ring::rand::SystemRandom::new(),
-        signed.as_bytes(),
+        signing_input.as_bytes(),
         &mut signature,
     )
     .ok()?;
     Some(http.request(Method::POST, endpoint.url("", &[])).form(&[
         ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
-        ("assertion", &format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature))),
+        ("assertion", &format!("{signing_input}.{}", BASE64URL_NOPAD.encode(&signature))),
     ]))
 }

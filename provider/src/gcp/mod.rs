@@ -1,11 +1,11 @@
 //! The `gcp` driver: Compute Engine instances in one project.
 //!
 //! - `settings`, `credentials`: the configuration, and access tokens
-//! - `request`, `response`: what is sent, and what the answers mean
+//! - `request`, `response`: building requests, and parsing responses
 //! - `check`: `yard pool check`
 //!
-//! A VM's name and a request ID make its creation idempotent. It is gone when Google answers 404
-//! for it, and the operation that creates it is not still running.
+//! A VM's name and a request ID make its creation idempotent. A VM counts as deleted when Google
+//! returns 404 for it, and the operation that created it is no longer running.
 
 mod check;
 mod credentials;
@@ -29,6 +29,7 @@ use yard_core::limits::BOOT_LOG_BYTES_MAX;
 use yard_core::provision::{PoolCheck, ProviderError, Resources};
 use yard_runtime::config::Section;
 
+/// Reads the table `[gcp]`.
 pub(crate) fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     Some(Box::new(Settings::read(section)?))
 }
@@ -77,23 +78,26 @@ impl Gcp {
         self.url(&format!("{}/instances/{}/{action}", self.settings.zone_of(key), key.name), query)
     }
 
-    /// The entries of a list, or of an aggregated list, which groups them by zone.
+    /// Fetches the entries of all pages of a list. An aggregated list, which groups its entries by
+    /// zone, is flattened.
     async fn pages(
         &self,
         operation: &'static str,
         path: &str,
         filter: &str,
     ) -> Result<Vec<Value>, ProviderError> {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         let mut url = self.url(path, &[("filter", filter)]);
         for _ in 0..PAGES_MAX {
             let page = self.api.get(operation, url).await?;
             let zones = page["items"].as_object().into_iter().flatten();
-            let grouped = zones.flat_map(|(_, zone)| zone[base_name(path)].items());
-            all.extend(grouped.chain(page["items"].items()).cloned());
+            let aggregated_entries = zones.flat_map(|(_, zone)| zone[base_name(path)].items());
+            entries.extend(aggregated_entries.chain(page["items"].items()).cloned());
             match page["nextPageToken"].text() {
-                "" => return Ok(all),
-                token => url = self.url(path, &[("filter", filter), ("pageToken", token)]),
+                "" => return Ok(entries),
+                page_token => {
+                    url = self.url(path, &[("filter", filter), ("pageToken", page_token)])
+                }
             }
         }
         Err(transient(format!("{operation}: more than {PAGES_MAX} pages")))
@@ -103,11 +107,12 @@ impl Gcp {
         let zone = self.settings.zone_of(&vm.key);
         let shape = &vm.offering.shape;
         let url = self.url(&format!("{zone}/machineTypes/{shape}"), &[]);
-        let found = self.api.find("getting a machine type", url).await?;
-        found.ok_or_else(|| capacity(format!("{shape} is not offered in {}", base_name(&zone))))
+        let machine_type = self.api.find("getting a machine type", url).await?;
+        machine_type
+            .ok_or_else(|| capacity(format!("{shape} is not offered in {}", base_name(&zone))))
     }
 
-    /// The instance with this name, whoever it belongs to.
+    /// The instance with this name, even if it does not belong to the cluster.
     async fn find(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         match self.api.find("getting an instance", self.vm_url(key, "", &[])).await {
             Err(error) if is_unknown_zone(&error) => Ok(None),
@@ -115,12 +120,14 @@ impl Gcp {
         }
     }
 
+    /// The instance with this name, if it has the cluster's label.
     async fn own(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
         Ok(self.find(key).await?.filter(|vm| belongs(vm, key.cluster)))
     }
 }
 
-/// A machine that was ordered in a misspelled zone must not be deleting forever.
+/// Whether Google rejected the zone. Callers treat this as "not found": otherwise the deletion of a
+/// machine that was ordered in a misspelled zone would never finish.
 fn is_unknown_zone(error: &ProviderError) -> bool {
     error.message.contains("Invalid value for field 'zone'")
 }
@@ -132,23 +139,24 @@ fn belongs(vm: &Value, cluster: ClusterId) -> bool {
 #[tonic::async_trait]
 impl Driver for Gcp {
     fn account(&self) -> String {
-        // With another default zone, an instance of the service would not find the same VMs.
+        // The zone is included: with another default zone, a service instance would not find the
+        // same VMs.
         format!("gcp:{}/{}", self.settings.project, self.settings.zone)
     }
 
     async fn describe(&self, shape: &str) -> Result<Resources, ProviderError> {
         let Settings { project, zone, .. } = &self.settings;
-        // Custom machine types are in no list.
+        // Try the default zone first, because lists omit custom machine types.
         let url = self.url(&format!("projects/{project}/zones/{zone}/machineTypes/{shape}"), &[]);
-        let mut found = self.api.find("getting a machine type", url).await?;
-        if found.is_none() {
+        let mut machine_type = self.api.find("getting a machine type", url).await?;
+        if machine_type.is_none() {
             let path = format!("projects/{project}/aggregated/machineTypes");
-            found = self
+            machine_type = self
                 .pages("listing machine types", &path, &format!("name = {shape:?}"))
                 .await?
                 .pop();
         }
-        found.as_ref().map(response::resources).ok_or_else(|| {
+        machine_type.as_ref().map(response::resources).ok_or_else(|| {
             invalid(format!(
                 "no machine type {shape}; list them with: gcloud compute machine-types list"
             ))
@@ -156,8 +164,8 @@ impl Driver for Gcp {
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {
-        if let Some(found) = self.find(&vm.key).await? {
-            return belongs(&found, vm.key.cluster)
+        if let Some(existing_vm) = self.find(&vm.key).await? {
+            return belongs(&existing_vm, vm.key.cluster)
                 .then_some(())
                 .ok_or_else(|| cloud::name_in_use(&vm.key));
         }
@@ -168,19 +176,19 @@ impl Driver for Gcp {
     }
 
     async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
-        let current = async || {
+        let fetch_state = async || {
             self.own(key).await.map(|vm| vm.as_ref().map_or(VmState::NotFound, response::state))
         };
-        let state = current().await?;
+        let state = fetch_state().await?;
         if state == VmState::Running {
             return Ok(state);
         }
-        // Only the operation says why an instance was not created.
+        // Only the create operation reports why an instance was not created.
         let path = format!("{}/operations", self.settings.zone_of(key));
         let filter = format!("clientOperationId = {:?}", request::id(key));
         match self.pages("listing operations", &path, &filter).await.as_deref() {
-            // It may have completed since the first request.
-            Ok([operation, ..]) => Ok(response::with_operation(current().await?, operation)),
+            // The state is fetched again, because the operation may have finished in the meantime.
+            Ok([operation, ..]) => Ok(response::with_operation(fetch_state().await?, operation)),
             Err(error) if !is_unknown_zone(error) => Err(error.clone()),
             Ok([]) | Err(_) => Ok(state),
         }
@@ -188,19 +196,19 @@ impl Driver for Gcp {
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
         let path = format!("projects/{}/aggregated/instances", self.settings.project);
-        let all = self
+        let instances = self
             .pages("listing instances", &path, &format!("labels.{CLUSTER_TAG} = \"{cluster}\""))
             .await?;
-        let listed = all.iter().filter(|vm| belongs(vm, cluster)).map(|vm| ListedVm {
+        let listed_vms = instances.iter().filter(|vm| belongs(vm, cluster)).map(|vm| ListedVm {
             name: vm["name"].text().into(),
             zone: Some(base_name(vm["zone"].text()).into()),
             state: response::state(vm),
         });
-        Ok(listed.collect())
+        Ok(listed_vms.collect())
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
-        // Without a request ID, so that a deletion which failed can be repeated.
+        // The request has no request ID, so that a failed deletion can be repeated.
         if self.own(key).await?.is_some() {
             self.api.delete("deleting an instance", self.vm_url(key, "", &[])).await?;
         }
@@ -217,7 +225,7 @@ impl Driver for Gcp {
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
         self.own(key).await?.ok_or_else(|| cloud::no_such_vm(key))?;
-        // More than is kept, so that a token at the cut is still recognized.
+        // Fetch more than is kept, so that a token that spans the cut is still redacted.
         let url =
             self.vm_url(key, "serialPort", &[("start", &format!("-{}", 2 * BOOT_LOG_BYTES_MAX))]);
         Ok(self.api.get("reading a serial port", url).await?["contents"].text().into())

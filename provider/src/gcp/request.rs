@@ -9,76 +9,83 @@ use crate::driver::{NewVm, VmKey};
 use serde_json::{Value, json};
 use yard_core::provision::{Capacity, ProviderError};
 
+/// JSON pointers that the operator's patch must not change, because the provider relies on them.
 const PROTECTED: &[&str] =
     &["/name", "/labels/yard-cluster", "/machineType", "/metadata/items/0", "/disks/0/autoDelete"];
 
-/// The UUID that makes the request idempotent, and by which its operation is found.
+/// The UUID that makes the create request idempotent, and by which its operation is found.
 pub(super) fn id(key: &VmKey) -> String {
     let hex = cloud::digest(key);
     format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
 }
 
+/// Builds the body of the request that creates `vm`.
 pub(super) fn body(
     vm: &NewVm,
-    all: &Settings,
+    settings: &Settings,
     machine_type: &Value,
 ) -> Result<Value, ProviderError> {
-    let settings = all.vms.of(&vm.pool);
-    let zone = all.zone_of(&vm.key);
-    let region = all.region_of(&vm.key);
-    let common = &settings.common;
+    let vm_settings = settings.vms.of(&vm.pool);
+    let zone_path = settings.zone_of(&vm.key);
+    let region_path = settings.region_of(&vm.key);
+    let common = &vm_settings.common;
     let is_spot = vm.capacity == Capacity::Spot;
-    let subnet = settings.subnet.as_ref().ok_or_else(|| missing("subnet", &vm.pool))?;
-    let images = format!("projects/{}/global/images", all.project);
+    let subnet = vm_settings.subnet.as_ref().ok_or_else(|| missing("subnet", &vm.pool))?;
+    let images_path = format!("projects/{}/global/images", settings.project);
     let disk = json!({
-        "sourceImage": all.resource(&images, common.image(vm)?),
+        "sourceImage": settings.resource(&images_path, common.image(vm)?),
         "diskSizeGb": common.disk_gib().to_string(),
-        "diskType": common.disk_type.as_ref().map(|name| format!("{zone}/diskTypes/{name}")),
+        "diskType": common.disk_type.as_ref().map(|name| format!("{zone_path}/diskTypes/{name}")),
         "labels": common.tags(vm),
     });
-    let reservation = |name| {
+    let reservation_json = |name| {
         json!({
             "consumeReservationType": "SPECIFIC_RESERVATION",
             "key": "compute.googleapis.com/reservation-name",
             "values": [name],
         })
     };
-    let policy = |name| [all.resource(&format!("{region}/resourcePolicies"), name)];
-    let account = |email| json!([{"email": email, "scopes": [SCOPE]}]);
+    let policies_json =
+        |name| [settings.resource(&format!("{region_path}/resourcePolicies"), name)];
+    let accounts_json = |email| json!([{"email": email, "scopes": [SCOPE]}]);
     let mut body = json!({
         "name": vm.key.name,
-        "machineType": format!("{zone}/machineTypes/{}", vm.offering.shape),
+        "machineType": format!("{zone_path}/machineTypes/{}", vm.offering.shape),
         "labels": common.tags(vm),
         "metadata": {"items": [{"key": "user-data", "value": *vm.user_data}]},
         "disks": [{"boot": true, "autoDelete": true, "initializeParams": disk}],
         "networkInterfaces": [{
-            "subnetwork": all.resource(&format!("{region}/subnetworks"), subnet),
-            "nicType": settings.gvnic.then_some("GVNIC"),
+            "subnetwork": settings.resource(&format!("{region_path}/subnetworks"), subnet),
+            "nicType": vm_settings.gvnic.then_some("GVNIC"),
             "accessConfigs": common.public_address.then(|| json!([{"type": "ONE_TO_ONE_NAT"}])),
         }],
-        "serviceAccounts": common.identity.as_ref().map(account),
+        "serviceAccounts": common.identity.as_ref().map(accounts_json),
         "scheduling": {
-            // The cluster takes a stopped VM for dead, so it must stay stopped.
+            // The cluster treats a stopped VM as dead, so the VM must stay stopped.
             "automaticRestart": false,
             "provisioningModel": if is_spot { "SPOT" } else { "STANDARD" },
             "instanceTerminationAction": is_spot.then_some("DELETE"),
         },
-        "reservationAffinity": common.reservation(vm).map(reservation),
-        "resourcePolicies": settings.placement_policy.as_deref().map(policy),
+        "reservationAffinity": common.reservation(vm).map(reservation_json),
+        "resourcePolicies": vm_settings.placement_policy.as_deref().map(policies_json),
     });
     remove_nulls(&mut body);
-    if let Some(patch) = &settings.patch {
+    if let Some(patch) = &vm_settings.patch {
         patch.apply(&mut body, PROTECTED)?;
     }
-    // Google's guest agent puts the accounts that it creates into groups such as `docker`.
-    set_default_metadata(&mut body, "block-project-ssh-keys", !settings.project_ssh_keys);
-    set_default_metadata(&mut body, "enable-oslogin", settings.os_login);
+    // By default no accounts are created from SSH keys or OS Login: Google's guest agent would add
+    // them to privileged groups such as `docker`.
+    set_default_metadata(&mut body, "block-project-ssh-keys", !vm_settings.project_ssh_keys);
+    set_default_metadata(&mut body, "enable-oslogin", vm_settings.os_login);
+    // New disks, including those that a patch adds, are deleted with the VM.
     for disk in objects(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
         set_default(disk, "", "autoDelete", true);
     }
-    // These VMs cannot be migrated, while some others must be.
-    let gpus = machine_type["accelerators"].items().len() + body["guestAccelerators"].items().len();
-    if is_spot || gpus > 0 || settings.placement_policy.is_some() {
+    // These VMs cannot be live-migrated. Others keep Google's default, since some machine types
+    // require migration.
+    let accelerator_count =
+        machine_type["accelerators"].items().len() + body["guestAccelerators"].items().len();
+    if is_spot || accelerator_count > 0 || vm_settings.placement_policy.is_some() {
         set_default(&mut body, "/scheduling", "onHostMaintenance", "TERMINATE");
     }
     Ok(body)

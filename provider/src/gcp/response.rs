@@ -1,31 +1,34 @@
-//! What Google's errors, states and machine types mean.
+//! Converts Google's JSON responses into errors, VM states and resources.
 
 use crate::cloud::{self, Json};
 use crate::driver::VmState;
 use serde_json::Value;
 use yard_core::provision::{ErrorKind, ProviderError, Resources};
 
-/// The error of a response, which has a `reason`, or of an operation, which has a `code`.
-pub(super) fn error(error: &Value, default: ErrorKind) -> ProviderError {
-    let first = &error["errors"][0];
-    let code =
-        first["reason"].as_str().or(first["code"].as_str()).unwrap_or(error["status"].text());
+/// Classifies the error of a response, which has a `reason`, or of an operation, which has a
+/// `code`. Unknown codes get `default_kind`.
+pub(super) fn error(error: &Value, default_kind: ErrorKind) -> ProviderError {
+    let first_error = &error["errors"][0];
+    let code = first_error["reason"]
+        .as_str()
+        .or(first_error["code"].as_str())
+        .unwrap_or(error["status"].text());
     let kind = match code {
         _ if code.contains("RESOURCE_POOL_EXHAUSTED") || code.starts_with("IP_SPACE_EXHAUSTED") => {
             ErrorKind::Capacity
         }
         "QUOTA_EXCEEDED" | "quotaExceeded" => ErrorKind::Quota,
-        // These have the status 403.
+        // These come with HTTP status 403, not 429.
         "rateLimitExceeded" | "userRateLimitExceeded" | "RESOURCE_OPERATION_RATE_EXCEEDED" => {
             ErrorKind::Throttled
         }
-        // After `alreadyExists`, the retry finds out whose VM it is.
+        // After `alreadyExists`, the retry checks whether the VM belongs to this cluster.
         "alreadyExists" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR" => {
             ErrorKind::Transient
         }
-        _ => default,
+        _ => default_kind,
     };
-    let message = first["message"].as_str().unwrap_or(error["message"].text());
+    let message = first_error["message"].as_str().unwrap_or(error["message"].text());
     ProviderError { kind, message: format!("{code}: {message}").into() }
 }
 
@@ -36,14 +39,14 @@ pub(super) fn state(instance: &Value) -> VmState {
             VmState::Stopped { reclaimed: instance["scheduling"]["provisioningModel"] == "SPOT" }
         }
         "STOPPING" | "DEPROVISIONING" => VmState::Deleting,
-        // A suspended instance would resume its processes.
+        // This includes a suspended instance, whose processes could resume.
         _ => VmState::Running,
     }
 }
 
-/// Refines the state of an instance that does not run with the operation that created it.
+/// Refines the state of an instance that is not running, using the operation that created it.
 pub(super) fn with_operation(state: VmState, operation: &Value) -> VmState {
-    let failure = operation.get("error").map(|it| error(it, ErrorKind::Invalid));
+    let failure = operation.get("error").map(|error_json| error(error_json, ErrorKind::Invalid));
     match failure {
         _ if operation["status"] != "DONE" => VmState::Running,
         Some(_) if state == VmState::NotFound => {
@@ -55,12 +58,12 @@ pub(super) fn with_operation(state: VmState, operation: &Value) -> VmState {
 }
 
 pub(super) fn resources(machine_type: &Value) -> Resources {
-    let gpus = &machine_type["accelerators"][0];
-    let numbers =
-        [&machine_type["guestCpus"], &machine_type["memoryMb"], &gpus["guestAcceleratorCount"]];
-    let [cpus, memory_mib, count] = numbers.map(|it| it.number() as u64);
-    let model = gpus["guestAcceleratorType"].text();
+    let accelerator = &machine_type["accelerators"][0];
+    let cpus = machine_type["guestCpus"].number() as u64;
+    let memory_mib = machine_type["memoryMb"].number() as u64;
+    let accelerator_count = accelerator["guestAcceleratorCount"].number() as u64;
+    let model = accelerator["guestAcceleratorType"].text();
     // The other accelerators are TPUs.
-    let count = if model.starts_with("nvidia") { count } else { 0 };
-    cloud::resources(cpus, memory_mib, count, &model.replace('-', " "))
+    let gpus = if model.starts_with("nvidia") { accelerator_count } else { 0 };
+    cloud::resources(cpus, memory_mib, gpus, &model.replace('-', " "))
 }

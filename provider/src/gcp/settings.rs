@@ -2,11 +2,15 @@
 
 use super::credentials::Credentials;
 use crate::cloud::patch::Patch;
-use crate::cloud::settings::{self, Common, Endpoint, PerPool, update};
+use crate::cloud::settings::{self, Common, Endpoint, Pair, PerPool, update};
 use crate::driver::VmKey;
 use yard_autoscaler::reconcile;
 use yard_runtime::config::Section;
 
+/// How long Google may take to show a new VM, unless the configuration sets another time.
+const DEFAULT_VISIBILITY_MS: u64 = 60_000;
+
+/// The settings of the `gcp` driver.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) endpoint: Endpoint,
@@ -18,6 +22,7 @@ pub(super) struct Settings {
     pub(super) vms: PerPool<VmSettings>,
 }
 
+/// The settings of one pool's VMs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VmSettings {
     pub(super) common: Common,
@@ -34,7 +39,7 @@ impl Settings {
         section.about("Compute Engine API");
         let endpoint = section.required("endpoint", "\"https://compute.googleapis.com\"");
         section.about("Resource Manager API, with which `yard pool check` tests permissions");
-        let resource_manager = section.optional(
+        let resource_manager_endpoint = section.optional(
             "resource_manager_endpoint",
             "\"https://cloudresourcemanager.googleapis.com\"",
         );
@@ -42,15 +47,15 @@ impl Settings {
         let zone = section
             .about("Zone of pools without --zone")
             .required::<String>("zone", "\"us-central1-a\"");
-        if let Some(name) = zone.as_ref().filter(|it| it.split('-').count() < 3) {
+        if let Some(name) = zone.as_ref().filter(|name| name.split('-').count() < 3) {
             section.refuse("zone", name, "this is not a zone", "write one like us-central1-a");
         }
         let credentials = Credentials::read(section);
         Some(Settings {
-            polling: settings::polling(section, 60_000),
+            polling: settings::polling(section, DEFAULT_VISIBILITY_MS),
             vms: PerPool::read(section, VmSettings::update),
             endpoint: endpoint?,
-            resource_manager,
+            resource_manager: resource_manager_endpoint,
             project: project?,
             zone: zone?,
             credentials: credentials?,
@@ -65,17 +70,14 @@ impl Settings {
     /// The path of a VM's region.
     pub(super) fn region_of(&self, key: &VmKey) -> String {
         let zone = key.zone.as_deref().unwrap_or(&self.zone);
-        format!(
-            "projects/{}/regions/{}",
-            self.project,
-            zone.rsplit_once('-').map_or(zone, |it| it.0)
-        )
+        let region = zone.rsplit_once('-').map_or(zone, |(region, _)| region);
+        format!("projects/{}/regions/{region}", self.project)
     }
 
-    /// The path of a resource, from its URL, its path, or its name in a collection.
+    /// The full path of a resource. `name` is its URL, its path, or its bare name in `collection`.
     pub(super) fn resource(&self, collection: &str, name: &str) -> String {
         match name.find("projects/") {
-            Some(at) => name[at..].into(),
+            Some(offset) => name[offset..].into(),
             None if name.starts_with("global/") || name.starts_with("regions/") => {
                 format!("projects/{}/{name}", self.project)
             }
@@ -85,14 +87,16 @@ impl Settings {
 }
 
 impl VmSettings {
+    /// Overrides these settings with the keys that the table has.
     fn update(&mut self, section: &mut Section<'_>) {
         self.common.update(section);
-        let is_invalid = |c: char| c.is_uppercase() || !(c.is_alphanumeric() || "-_".contains(c));
-        for tag in self
-            .common
-            .tags
-            .extract_if(.., |it| it.0.contains(is_invalid) || it.1.contains(is_invalid))
-        {
+        let is_invalid_char =
+            |c: char| c.is_uppercase() || !(c.is_alphanumeric() || "-_".contains(c));
+        let is_invalid_label = |tag: &mut Pair| {
+            let Pair(key, value) = tag;
+            key.contains(is_invalid_char) || value.contains(is_invalid_char)
+        };
+        for tag in self.common.tags.extract_if(.., is_invalid_label) {
             section.refuse(
                 "tags",
                 &tag.to_string(),
