@@ -26,7 +26,8 @@ use yard_runtime::config::Section;
 /// The file with a machine's agent configuration.
 pub const AGENT_CONFIG: &str = "agent.toml";
 
-/// The machine's boot. Its arguments are the program, the name and the configuration file.
+/// The shell script that boots a machine: it joins the cluster once, and then runs the agent. Its
+/// arguments are the `yard` program, the machine's name and the configuration file.
 const BOOT: &str = "\
 if [ -e token ]; then
   read -r servers <servers
@@ -72,10 +73,12 @@ struct Local {
     vms: Vms,
     context: Context,
     settings: Settings,
-    /// Held while the machines are counted and one is added.
+    /// Held while the machines are counted and one is added, so that concurrent calls respect
+    /// `machines_max`.
     admission: tokio::sync::Mutex<()>,
 }
 
+/// A machine's `agent.toml`. The field names are the agent's configuration keys.
 #[derive(Serialize)]
 struct AgentConfig {
     directory: PathBuf,
@@ -100,47 +103,49 @@ impl Driver for Local {
         Shape::parse(shape).map(Shape::resources)
     }
 
-    async fn create(&self, new: &NewVm) -> Result<(), ProviderError> {
-        let shape = Shape::parse(&new.offering.shape)?;
-        if let Some(image) = &new.bootstrap.vm_image {
+    async fn create(&self, new_vm: &NewVm) -> Result<(), ProviderError> {
+        let shape = Shape::parse(&new_vm.offering.shape)?;
+        if let Some(image) = &new_vm.bootstrap.vm_image {
             return Err(invalid(format!(
                 "the local provider cannot boot the image {image}; run: yard pool set {} \
                  --vm-image ''",
-                new.pool
+                new_vm.pool
             )));
         }
-        let vm = self.vms.lock(&new.key).await?;
+        let vm = self.vms.lock(&new_vm.key).await?;
         if !self.admit(&vm).await? {
             return Ok(());
         }
-        if new.bootstrap.create_accounts {
-            let pool = &*new.pool;
+        if new_vm.bootstrap.create_accounts {
+            let pool = &*new_vm.pool;
             tracing::warn!(pool, "--create-accounts is ignored: jobs run as the service's account");
         }
-        vm.set_capacity(new.capacity)?;
-        vm.write(AGENT_CONFIG, self.agent_config(&vm, &new.key.name, shape)?.as_bytes())?;
-        vm.write("servers", format!("{}\n", new.bootstrap.servers.join(",")).as_bytes())?;
-        vm.write("token", new.token.as_bytes())?;
-        self.start(&vm, &new.key).await
+        vm.set_capacity(new_vm.capacity)?;
+        vm.write(AGENT_CONFIG, self.agent_config(&vm, &new_vm.key.name, shape)?.as_bytes())?;
+        vm.write("servers", format!("{}\n", new_vm.bootstrap.servers.join(",")).as_bytes())?;
+        vm.write("token", new_vm.token.as_bytes())?;
+        self.start(&vm, &new_vm.key).await
     }
 
     async fn get(&self, key: &VmKey) -> Result<VmState, ProviderError> {
         let vm = self.vms.lock(key).await?;
         let state = vm.state()?;
         if matches!(state, VmState::Stopped { .. }) {
-            // Jobs outlive their agent, but the cluster will conclude that nothing runs here.
+            // Jobs outlive their agent, but the cluster assumes that nothing runs on a stopped
+            // machine. So they are killed.
             clean_up(vm, self.context.kill_jobs).await?;
         }
         Ok(state)
     }
 
     async fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
-        let listed = self.vms.list(cluster)?;
-        // This also kills the jobs of an unknown machine whose agent an operator has killed.
-        for vm in listed.iter().filter(|vm| matches!(vm.state, VmState::Stopped { .. })) {
+        let listed_vms = self.vms.list(cluster)?;
+        // `get` kills the jobs of stopped machines. This covers machines that the cluster does not
+        // know, and whose agent an operator has killed.
+        for vm in listed_vms.iter().filter(|vm| matches!(vm.state, VmState::Stopped { .. })) {
             self.get(&VmKey { cluster, name: vm.name.clone(), zone: None }).await?;
         }
-        Ok(listed)
+        Ok(listed_vms)
     }
 
     async fn delete(&self, key: &VmKey) -> Result<(), ProviderError> {
@@ -165,13 +170,14 @@ impl Driver for Local {
 }
 
 impl Local {
-    /// Begins to create a machine if the host may have another. Returns false if it exists.
+    /// Begins to create a machine, unless the host already has `machines_max`. Returns false if the
+    /// machine was already created or is being deleted.
     async fn admit(&self, vm: &Vm) -> Result<bool, ProviderError> {
         let _admission = self.admission.lock().await;
-        let limit = self.settings.machines_max;
-        if vm.state()? == VmState::NotFound && self.vms.keys()?.len() as u64 >= limit {
+        let machines_max = self.settings.machines_max;
+        if vm.state()? == VmState::NotFound && self.vms.keys()?.len() as u64 >= machines_max {
             return Err(capacity(format!(
-                "this host already has {limit} local machines; raise local.machines_max"
+                "this host already has {machines_max} local machines; raise local.machines_max"
             )));
         }
         vm.begin_create().await
@@ -186,31 +192,32 @@ impl Local {
             cgroup: format!("yard-local-{name}"),
             offered_cpus: shape.cpus.to_string(),
             offered_memory: Bytes(shape.memory_bytes).to_string(),
-            // The host's own GPUs would be offered by every machine.
+            // Without fake GPUs, GPU discovery is off: every machine would offer the host's real
+            // GPUs.
             gpus: shape.gpus > 0,
             gpus_fake: shape.gpus,
             jobs_as_agent: true,
             cpus_bound: false,
         };
-        let failed = |error| invalid(format!("cannot write {AGENT_CONFIG}: {error}"));
-        toml::to_string(&config).map_err(failed)
+        let serialize_error = |error| invalid(format!("cannot write {AGENT_CONFIG}: {error}"));
+        toml::to_string(&config).map_err(serialize_error)
     }
 
     async fn start(&self, vm: &Vm, key: &VmKey) -> Result<(), ProviderError> {
         let mut command: Vec<OsString> = ["/bin/sh", "-c", BOOT].map(OsString::from).into();
         let program = self.context.program.clone();
-        let config = vm.directory().join(AGENT_CONFIG);
-        command.extend([program.into(), key.name.to_string().into(), config.into()]);
+        let config_path = vm.directory().join(AGENT_CONFIG);
+        command.extend([program.into(), key.name.to_string().into(), config_path.into()]);
         vm.start(&command).await.map(drop)
     }
 }
 
-/// Runs a cleanup function of the program for a machine whose agent has exited.
-async fn clean_up(vm: Vm, function: fn(&Path) -> Result<(), String>) -> Result<Vm, ProviderError> {
+/// Runs one of the cleanup functions of [`Context`] for a machine whose agent has exited.
+async fn clean_up(vm: Vm, cleanup: fn(&Path) -> Result<(), String>) -> Result<Vm, ProviderError> {
     vm.blocking(move |vm| {
-        let config = vm.directory().join(AGENT_CONFIG);
+        let config_path = vm.directory().join(AGENT_CONFIG);
         // Without the file, no agent was started or the cleanup is done.
-        if config.exists() { function(&config).map_err(transient) } else { Ok(()) }
+        if config_path.exists() { cleanup(&config_path).map_err(transient) } else { Ok(()) }
     })
     .await
 }

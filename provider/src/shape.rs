@@ -1,4 +1,4 @@
-//! Shapes whose names describe them, such as `2cpu-4gb`: those of `local` and `qemu`.
+//! The shapes of the drivers `local` and `qemu`, whose names give their size, such as `2cpu-4gb`.
 
 use crate::error::invalid;
 use yard_common::Amounts;
@@ -14,7 +14,7 @@ const MEMORY_MIB_MIN: u64 = 64;
 pub struct Shape {
     /// The number of CPUs.
     pub cpus: u64,
-    /// Its memory, in bytes: a whole number of MiB.
+    /// The memory size: a whole number of MiB.
     pub memory_bytes: u64,
     /// The number of fake GPUs. Only `local` has any.
     pub gpus: u16,
@@ -26,35 +26,37 @@ impl Shape {
     /// # Errors
     /// An error of the kind `Invalid`, which shows the expected form.
     pub fn parse(name: &str) -> Result<Shape, ProviderError> {
-        let refuse = |why: String| invalid(format!("invalid shape {name:?}: {why}"));
-        let form = || refuse("write CPUs and memory, such as 2cpu-4gb or 1cpu-512mb".into());
+        let invalid_shape = |reason: String| invalid(format!("invalid shape {name:?}: {reason}"));
+        let syntax_error =
+            || invalid_shape("write CPUs and memory, such as 2cpu-4gb or 1cpu-512mb".into());
         let parts: Vec<&str> = name.split('-').collect();
         let (cpus, memory, gpus) = match parts.as_slice() {
             [cpus, memory] => (cpus, memory, Some(0)),
             [cpus, memory, gpus] => (cpus, memory, count(gpus, "gpu")),
-            _ => return Err(form()),
+            _ => return Err(syntax_error()),
         };
-        let gib = || count(memory, "gb").map(|gib| gib.saturating_mul(1024));
-        let (Some(cpus), Some(mib), Some(gpus)) =
-            (count(cpus, "cpu"), count(memory, "mb").or_else(gib), gpus)
+        let parse_gib_as_mib = || count(memory, "gb").map(|gib| gib.saturating_mul(1024));
+        let (Some(cpus), Some(memory_mib), Some(gpus)) =
+            (count(cpus, "cpu"), count(memory, "mb").or_else(parse_gib_as_mib), gpus)
         else {
-            return Err(form());
+            return Err(syntax_error());
         };
         let cpus_max = NODE_CPU_MILLI_MAX / 1_000;
         let mib_max = NODE_BYTES_MAX / MIB;
         if !(1..=cpus_max).contains(&cpus) {
-            return Err(refuse(format!("a machine has 1 to {cpus_max} CPUs")));
+            return Err(invalid_shape(format!("a machine has 1 to {cpus_max} CPUs")));
         }
-        if !(MEMORY_MIB_MIN..=mib_max).contains(&mib) {
+        if !(MEMORY_MIB_MIN..=mib_max).contains(&memory_mib) {
             let gib_max = mib_max / 1024;
-            return Err(refuse(format!("a machine has {MEMORY_MIB_MIN}mb to {gib_max}gb")));
+            return Err(invalid_shape(format!("a machine has {MEMORY_MIB_MIN}mb to {gib_max}gb")));
         }
         let gpus = u16::try_from(gpus).ok().filter(|gpus| usize::from(*gpus) <= NODE_DEVICES_MAX);
-        let too_many = || refuse(format!("a machine has at most {NODE_DEVICES_MAX} GPUs"));
-        Ok(Shape { cpus, memory_bytes: mib * MIB, gpus: gpus.ok_or_else(too_many)? })
+        let too_many_gpus =
+            || invalid_shape(format!("a machine has at most {NODE_DEVICES_MAX} GPUs"));
+        Ok(Shape { cpus, memory_bytes: memory_mib * MIB, gpus: gpus.ok_or_else(too_many_gpus)? })
     }
 
-    /// Its resources, with a disk of unknown size.
+    /// The shape's resources. The disk size is unknown, and reported as 0.
     #[must_use]
     pub fn resources(self) -> Resources {
         let cpu_milli = self.cpus * 1_000;
@@ -68,7 +70,7 @@ impl Shape {
     }
 }
 
-/// The number in front of a unit.
+/// Parses the number in front of `unit`, such as the 2 of `2cpu`.
 fn count(text: &str, unit: &str) -> Option<u64> {
     let digits = text.strip_suffix(unit)?;
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?

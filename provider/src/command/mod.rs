@@ -1,4 +1,4 @@
-//! The `command` driver: the operator's program, run once for each call.
+//! The `command` driver: runs the operator's program once for each call.
 //!
 //! - `protocol`: the JSON of requests and responses (docs/operating/providers.md)
 //! - `program`: one run of the program
@@ -28,6 +28,7 @@ use yard_runtime::config::Section;
 const ARGUMENTS_MAX: usize = 64;
 const ACCOUNT_BYTES_MAX: usize = 256;
 
+/// The settings of the driver, which are also its only state.
 #[derive(Clone, Debug)]
 struct Command {
     program: Program,
@@ -40,8 +41,8 @@ pub fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
     section.about("The program that carries out each call");
     let path = section.required::<PathBuf>("program", "\"/absolute/path\"");
     if let Some(path) = path.as_ref().filter(|path| !path.is_absolute()) {
-        let shown = path.display().to_string();
-        section.refuse("program", &shown, "the path is relative", "write an absolute path");
+        let path_text = path.display().to_string();
+        section.refuse("program", &path_text, "the path is relative", "write an absolute path");
     }
     section.about("Its arguments, which every user of this host can see");
     let arguments = section.list("args", ARGUMENTS_MAX, "strings");
@@ -68,7 +69,7 @@ pub fn read(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
 impl DriverSettings for Command {
     fn open(&self, context: &Context) -> Result<Arc<dyn Driver>, ProviderError> {
         let path = &self.program.path;
-        let why = match rustix::fs::access(path, Access::EXEC_OK) {
+        let reason = match rustix::fs::access(path, Access::EXEC_OK) {
             Ok(()) if path.is_file() => {
                 if let Some(problem) = program::script_problem(path) {
                     return Err(invalid(format!("cannot run {}: {problem}", path.display())));
@@ -81,7 +82,7 @@ impl DriverSettings for Command {
             Err(error) => error.to_string(),
         };
         let path = path.display();
-        Err(invalid(format!("cannot run {path}: {why}; set command.program to an executable")))
+        Err(invalid(format!("cannot run {path}: {reason}; set command.program to an executable")))
     }
 
     fn runs_machines_here(&self) -> bool {
@@ -98,18 +99,23 @@ impl DriverSettings for Command {
 }
 
 impl Command {
+    /// Runs the program for one request. An error that the program reports takes precedence over
+    /// its exit status.
     async fn call<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, ProviderError> {
         let output = self.program.run(&request.to_json()).await?;
-        let failed = |why: &str| {
+        let call_error = |reason: &str| {
             let program = self.program.path.display();
-            let call = request.name();
-            transient(format!("{program} failed in `{call}`: {why}{}", output.stderr_note()))
+            let call_name = request.name();
+            transient(format!(
+                "{program} failed in `{call_name}`: {reason}{}",
+                output.stderr_note()
+            ))
         };
         match (protocol::parse(&output.stdout), output.failure()) {
             (Ok(Err(error)), _) => Err(error),
-            (_, Some(failure)) => Err(failed(&failure)),
+            (_, Some(failure)) => Err(call_error(&failure)),
             (Ok(Ok(result)), None) => Ok(result),
-            (Err(why), None) => Err(failed(&format!("invalid response: {why}"))),
+            (Err(reason), None) => Err(call_error(&format!("invalid response: {reason}"))),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One run of the operator's program, with limited output.
+//! Runs the operator's program once, and limits how much of its stdout and stderr is kept.
 
 use crate::error::{invalid, transient};
 use crate::text;
@@ -13,13 +13,13 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 use yard_core::provision::ProviderError;
 
-/// The size of a response. A program that writes more is killed.
+/// The size limit of a response. A program that writes more is killed.
 pub(super) const STDOUT_BYTES_MAX: usize = 4 << 20;
 /// How much of the end of stderr is kept.
 const STDERR_BYTES_MAX: usize = 16 * 1024;
-/// How much of that an error message quotes.
+/// How much of the end of stderr an error message quotes.
 const QUOTE_BYTES_MAX: usize = 400;
-/// How long the pipes are read after the program has exited. Its children may keep them open.
+/// How long the pipes are still read after the program has exited. Its children may keep them open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How much of a script's first line the kernel reads.
 const FIRST_LINE_BYTES_MAX: u64 = 256;
@@ -39,12 +39,12 @@ pub(super) struct Output {
     status: ExitStatus,
 }
 
-/// Kills the process group of a program that is still running when its call is abandoned.
+/// A running program. If its call is cancelled, dropping this guard kills its process group.
 struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // A child that was not waited for still has its id, so no other group can have that id.
+        // A child that has not been reaped still has its pid, so no other group can have that id.
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             let _ = kill_process_group(group, Signal::KILL);
         }
@@ -54,47 +54,54 @@ impl Drop for Running {
 impl Program {
     /// Runs the program with `input` on its stdin. The caller limits the time.
     pub(super) async fn run(&self, input: &str) -> Result<Output, ProviderError> {
-        let shown = self.path.display();
+        let program_path = self.path.display();
         let mut command = Command::new(&self.path);
         command.args(&self.arguments).current_dir(&self.directory).process_group(0);
+        // These variables belong to the service's own systemd unit.
         command.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("WATCHDOG_PID");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = Running(command.spawn().map_err(|error| {
-            let why = script_problem(&self.path).unwrap_or_else(|| error.to_string());
-            let message = format!("cannot run {shown}: {why}");
+            let reason = script_problem(&self.path).unwrap_or_else(|| error.to_string());
+            let message = format!("cannot run {program_path}: {reason}");
             match error.kind() {
                 io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => invalid(message),
                 _ => transient(message),
             }
         })?);
         let pipes = (child.0.stdin.take(), child.0.stdout.take(), child.0.stderr.take());
-        let (Some(mut stdin), Some(out), Some(err)) = pipes else {
+        let (Some(mut stdin), Some(stdout_pipe), Some(stderr_pipe)) = pipes else {
             unreachable!("all three streams are pipes")
         };
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
-        let write = async move {
-            // A program that exits without reading is judged by its response.
+        let write_request = async move {
+            // A write error is ignored: a program need not read the request to respond.
             let _ = stdin.write_all(input.as_bytes()).await;
             io::Result::Ok(())
         };
-        let exchange = async {
-            tokio::try_join!(write, read_all(out, &mut stdout), read_end(err, &mut stderr))
+        let pipe_io = async {
+            tokio::try_join!(
+                write_request,
+                read_all(stdout_pipe, &mut stdout),
+                read_end(stderr_pipe, &mut stderr)
+            )
         };
-        let finish = async {
-            let mut exchange = std::pin::pin!(exchange);
+        let wait_for_exit = async {
+            let mut pipe_io = std::pin::pin!(pipe_io);
             tokio::select! {
-                exchanged = &mut exchange => {
-                    exchanged?;
+                io_result = &mut pipe_io => {
+                    io_result?;
                     child.0.wait().await
                 }
                 status = child.0.wait() => {
-                    timeout(DRAIN_TIMEOUT, exchange).await.ok().transpose()?;
+                    timeout(DRAIN_TIMEOUT, pipe_io).await.ok().transpose()?;
                     status
                 }
             }
         };
-        let status = finish.await.map_err(|error| transient(format!("{shown} failed: {error}")))?;
+        let status = wait_for_exit
+            .await
+            .map_err(|error| transient(format!("{program_path} failed: {error}")))?;
         let output = Output { stdout, stderr, status };
         if !output.stderr.is_empty() {
             tracing::debug!(stderr = output.stderr_text(), "program wrote to stderr");
@@ -104,21 +111,21 @@ impl Program {
 }
 
 impl Output {
-    /// How the program failed; none: it exited with code 0.
+    /// Describes how the program failed; `None` if it exited with code 0.
     pub(super) fn failure(&self) -> Option<String> {
         match self.status.code() {
             Some(0) => None,
             Some(code) => Some(format!("exit code {code}")),
-            // It is displayed as `signal: 9 (SIGKILL)`.
+            // The status is displayed as `signal: 9 (SIGKILL)`.
             None => Some(format!("killed by {}", self.status)),
         }
     }
 
-    /// The end of its stderr, to be appended to a message.
+    /// The end of the program's stderr, as a suffix for an error message. Empty if there is none.
     pub(super) fn stderr_note(&self) -> String {
         match text::tail(self.stderr_text().trim(), QUOTE_BYTES_MAX) {
             "" => String::new(),
-            end => format!("; stderr: {end}"),
+            stderr_tail => format!("; stderr: {stderr_tail}"),
         }
     }
 
@@ -127,46 +134,52 @@ impl Output {
     }
 }
 
-/// Why the kernel cannot start a script, and the fix. Its own error would say that the script does
-/// not exist, or has an unknown format.
+/// Explains why the kernel cannot start a script, and names the fix; `None` if no problem is found.
+/// The kernel's own error would only be "no such file" or "exec format error".
 pub(super) fn script_problem(path: &Path) -> Option<String> {
-    let mut start = Vec::new();
-    File::open(path).ok()?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut start).ok()?;
-    if [b"\xef\xbb\xbf".as_slice(), b"\xff\xfe"].iter().any(|mark| start.starts_with(mark)) {
+    let mut head = Vec::new();
+    File::open(path).ok()?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut head).ok()?;
+    if [b"\xef\xbb\xbf".as_slice(), b"\xff\xfe"]
+        .iter()
+        .any(|byte_order_mark| head.starts_with(byte_order_mark))
+    {
         return Some("the file begins with a byte order mark; save it as UTF-8 without one".into());
     }
-    let start = String::from_utf8_lossy(&start);
-    let line = start.strip_prefix("#!")?.split('\n').next()?;
-    if line.ends_with('\r') {
+    let head = String::from_utf8_lossy(&head);
+    let shebang = head.strip_prefix("#!")?.split('\n').next()?;
+    if shebang.ends_with('\r') {
         let fix = format!("sed -i 's/\\r$//' {}", path.display());
         return Some(format!("the script has Windows (CRLF) line ends; convert them: {fix}"));
     }
-    let interpreter = Path::new(line.split_whitespace().next()?);
+    let interpreter = Path::new(shebang.split_whitespace().next()?);
     (interpreter.is_absolute() && !interpreter.exists()).then(|| {
         let name = interpreter.display();
         format!("its interpreter {name} does not exist; install it, or correct the #! line")
     })
 }
 
+/// Reads a pipe until its end. Fails if it has more than [`STDOUT_BYTES_MAX`] bytes.
 async fn read_all(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::Result<()> {
     while pipe.read_buf(bytes).await? > 0 {
         if bytes.len() > STDOUT_BYTES_MAX {
-            let limit = STDOUT_BYTES_MAX >> 20;
-            return Err(io::Error::other(format!("its response is larger than {limit} MiB")));
+            let limit_mib = STDOUT_BYTES_MAX >> 20;
+            return Err(io::Error::other(format!("its response is larger than {limit_mib} MiB")));
         }
     }
     Ok(())
 }
 
+/// Reads a pipe until its end, and keeps at most the last [`STDERR_BYTES_MAX`] bytes.
 async fn read_end(mut pipe: impl AsyncRead + Unpin, bytes: &mut Vec<u8>) -> io::Result<()> {
     bytes.reserve(2 * STDERR_BYTES_MAX);
     while pipe.read_buf(bytes).await? > 0 {
         if bytes.len() > STDERR_BYTES_MAX {
-            // The cut may be inside a token, whose rest could no longer be recognized.
-            let cut = bytes.len() - STDERR_BYTES_MAX;
-            let is_word = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-.".contains(byte);
-            let word = bytes[cut..].iter().take_while(is_word).count();
-            bytes.drain(..cut + word);
+            // The cut may fall inside a secret token, whose remainder redaction would not
+            // recognize. So the partial word is dropped too.
+            let cut_offset = bytes.len() - STDERR_BYTES_MAX;
+            let is_token_byte = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-.".contains(byte);
+            let partial_word_len = bytes[cut_offset..].iter().take_while(is_token_byte).count();
+            bytes.drain(..cut_offset + partial_word_len);
         }
     }
     Ok(())

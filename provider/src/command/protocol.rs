@@ -13,9 +13,9 @@ use yard_common::limits::{NODE_BYTES_MAX, NODE_CPU_MILLI_MAX, NODE_DEVICES_MAX};
 use yard_core::provision::{Capacity, ErrorKind, ProviderError, Resources};
 use zeroize::Zeroizing;
 
-/// The version of the contract. New keys of requests do not change it.
+/// The version of the protocol. Adding a key to requests does not change it.
 const VERSION: u32 = 1;
-/// The length of a VM's name, a zone or a GPU model.
+/// The length limit of a VM's name and of a GPU model.
 const NAME_BYTES_MAX: usize = 63;
 const MIB: u64 = 1 << 20;
 
@@ -46,7 +46,7 @@ impl Request<'_> {
 
     /// One line of JSON. Equal requests give equal bytes.
     pub(super) fn to_json(self) -> Zeroizing<String> {
-        let about = |key: &VmKey| {
+        let vm_fields = |key: &VmKey| {
             let cluster = key.cluster.to_string();
             json!({"cluster": cluster, "name": key.name, "zone": key.zone})
         };
@@ -56,9 +56,9 @@ impl Request<'_> {
             Request::Get(key)
             | Request::Delete(key)
             | Request::Reboot(key)
-            | Request::BootLog(key) => about(key),
+            | Request::BootLog(key) => vm_fields(key),
             Request::Create(vm) => {
-                let mut request = about(&vm.key);
+                let mut request = vm_fields(&vm.key);
                 request["pool"] = json!(vm.pool);
                 request["shape"] = json!(vm.offering.shape);
                 request["capacity"] = json!(match vm.capacity {
@@ -79,8 +79,8 @@ impl Request<'_> {
     }
 }
 
-/// Parses a response: its result, or the error that the program reports. The outer error says why
-/// the response is invalid.
+/// Parses a response into its result, or the error that the program reports. The outer error
+/// explains why the response is invalid.
 pub(super) fn parse<T: DeserializeOwned>(
     stdout: &[u8],
 ) -> Result<Result<T, ProviderError>, String> {
@@ -110,6 +110,7 @@ pub(super) fn parse<T: DeserializeOwned>(
     }
 }
 
+/// An error that the program reports.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Failure {
@@ -118,6 +119,7 @@ struct Failure {
     message: Box<str>,
 }
 
+/// Lets serde parse an [`ErrorKind`].
 #[derive(Deserialize)]
 #[serde(remote = "ErrorKind", rename_all = "snake_case")]
 enum Kind {
@@ -165,7 +167,7 @@ pub(super) struct Described {
 impl Described {
     pub(super) fn into_resources(self, shape: &str) -> Result<Resources, ProviderError> {
         let mib_max = NODE_BYTES_MAX / MIB;
-        let model_min = u64::from(self.gpus > 0);
+        let model_len_min = u64::from(self.gpus > 0);
         for (key, value, range) in [
             ("`cpus`", self.cpus, 1..=NODE_CPU_MILLI_MAX / 1_000),
             ("`memory_mib`", self.memory_mib, 1..=mib_max),
@@ -175,7 +177,7 @@ impl Described {
             (
                 "the length of `gpu_model`",
                 self.gpu_model.len() as u64,
-                model_min..=NAME_BYTES_MAX as u64,
+                model_len_min..=NAME_BYTES_MAX as u64,
             ),
         ] {
             if !range.contains(&value) {
@@ -254,7 +256,7 @@ struct Entry {
 
 impl Listed {
     pub(super) fn into_vms(self) -> Vec<ListedVm> {
-        let convert = |Entry { name, zone, state }| {
+        let to_listed_vm = |Entry { name, zone, state }| {
             if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
                 let name = crate::text::head(&name, NAME_BYTES_MAX);
                 tracing::warn!(name, "ignoring a listed VM whose name no machine can have");
@@ -263,6 +265,6 @@ impl Listed {
             let state = State { state, reclaimed: false, error: None }.into_state();
             Some(ListedVm { name, zone, state })
         };
-        self.vms.into_iter().filter_map(convert).collect()
+        self.vms.into_iter().filter_map(to_listed_vm).collect()
     }
 }

@@ -11,6 +11,7 @@ pub(crate) fn script(text: &str) -> Arc<dyn Driver> {
     })
 }
 
+/// A driver whose program responds to every call with `result`.
 fn answering(result: &str) -> Arc<dyn Driver> {
     script(&format!(r#"echo '{{"version": 1, "result": {result}}}'"#))
 }
@@ -21,15 +22,15 @@ fn key() -> VmKey {
 
 #[tokio::test]
 async fn invalid_output_is_transient_and_never_not_found() {
-    let gone = r#"echo '{"version": 1, "result": {"state": "not_found"}}'"#;
+    let print_not_found = r#"echo '{"version": 1, "result": {"state": "not_found"}}'"#;
     for (driver, expected) in [
         (script("true"), "stdout is empty"),
         (script("echo no such VM >&2; exit 3"), "exit code 3; stderr: no such VM"),
-        (script(&format!("{gone}; exit 1")), "exit code 1"),
-        (script(&format!("{gone}; kill -9 $$")), "SIGKILL"),
-        (script(&format!("echo starting; {gone}")), "logs to stderr"),
-        (script(&format!("{gone}; {gone}")), "trailing characters"),
-        (script(&gone.replace('1', "2")), "its version is 2"),
+        (script(&format!("{print_not_found}; exit 1")), "exit code 1"),
+        (script(&format!("{print_not_found}; kill -9 $$")), "SIGKILL"),
+        (script(&format!("echo starting; {print_not_found}")), "logs to stderr"),
+        (script(&format!("{print_not_found}; {print_not_found}")), "trailing characters"),
+        (script(&print_not_found.replace('1', "2")), "its version is 2"),
         (script(r#"echo '{"version": 1}'"#), "either `result` or `error`"),
         (script(r#"echo '{"version":1,"error":{"kind":"gone","message":""}}'"#), "`gone`"),
         (script("exec cat /dev/zero"), "larger than 4 MiB"),
@@ -41,21 +42,22 @@ async fn invalid_output_is_transient_and_never_not_found() {
         assert_eq!(error.kind, ErrorKind::Transient, "{}", error.message);
         assert!(error.message.contains(expected), "{expected}: {}", error.message);
     }
-    assert_eq!(script(gone).get(&key()).await, Ok(VmState::NotFound));
+    assert_eq!(script(print_not_found).get(&key()).await, Ok(VmState::NotFound));
 }
 
 #[tokio::test]
 async fn results_and_errors_are_passed_on() {
-    let stopped = answering(r#"{"state": "stopped", "reclaimed": true}"#);
-    assert_eq!(stopped.get(&key()).await, Ok(VmState::Stopped { reclaimed: true }));
-    let listed = answering(r#"{"vms": [{"name": "a", "zone": "z", "state": "running"}]}"#);
+    let stopped_driver = answering(r#"{"state": "stopped", "reclaimed": true}"#);
+    assert_eq!(stopped_driver.get(&key()).await, Ok(VmState::Stopped { reclaimed: true }));
+    let listing_driver = answering(r#"{"vms": [{"name": "a", "zone": "z", "state": "running"}]}"#);
     let vm = ListedVm { name: "a".into(), zone: Some("z".into()), state: VmState::Running };
-    assert_eq!(listed.list(key().cluster).await, Ok(vec![vm]));
-    let quota = script(r#"echo '{"version":1,"error":{"kind":"quota","message":"m"}}'; exit 1"#);
+    assert_eq!(listing_driver.list(key().cluster).await, Ok(vec![vm]));
+    let over_quota_driver =
+        script(r#"echo '{"version":1,"error":{"kind":"quota","message":"m"}}'; exit 1"#);
     let error = ProviderError { kind: ErrorKind::Quota, message: "m".into() };
-    assert_eq!(quota.delete(&key()).await, Err(error));
-    let shape = answering(r#"{"cpus": 2, "memory_mib": 1}"#).describe("s").await.unwrap();
-    assert_eq!((shape.amounts.cpu_milli, shape.amounts.memory_bytes), (2_000, 1 << 20));
+    assert_eq!(over_quota_driver.delete(&key()).await, Err(error));
+    let resources = answering(r#"{"cpus": 2, "memory_mib": 1}"#).describe("s").await.unwrap();
+    assert_eq!((resources.amounts.cpu_milli, resources.amounts.memory_bytes), (2_000, 1 << 20));
     let error = answering(r#"{"cpus": 0, "memory_mib": 1}"#).describe("s").await.unwrap_err();
     assert!(error.message.contains("`cpus` is 0"), "{}", error.message);
 }
@@ -63,16 +65,17 @@ async fn results_and_errors_are_passed_on() {
 #[tokio::test]
 async fn a_child_that_keeps_the_pipes_open_does_not_block_the_call() {
     let directory = tempfile::tempdir().unwrap();
-    let waits = format!("while [ -d {} ]; do sleep 0.1; done &", directory.path().display());
-    let driver = script(&format!(r#"{waits} echo '{{"version": 1, "result": {{}}}}'"#));
-    let limit = std::time::Duration::from_secs(30);
-    assert_eq!(tokio::time::timeout(limit, driver.reboot(&key())).await.unwrap(), Ok(()));
+    let background_child =
+        format!("while [ -d {} ]; do sleep 0.1; done &", directory.path().display());
+    let driver = script(&format!(r#"{background_child} echo '{{"version": 1, "result": {{}}}}'"#));
+    let hang_timeout = std::time::Duration::from_secs(30);
+    assert_eq!(tokio::time::timeout(hang_timeout, driver.reboot(&key())).await.unwrap(), Ok(()));
 }
 
 #[test]
 fn a_script_that_the_kernel_cannot_start_is_explained() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let problem = |text: &str| {
+    let diagnose = |text: &str| {
         std::fs::write(file.path(), text).unwrap();
         program::script_problem(file.path())
     };
@@ -82,8 +85,8 @@ fn a_script_that_the_kernel_cannot_start_is_explained() {
         ("\u{feff}#!/bin/sh\n", "byte order mark"),
         ("#! /no/such/python -u\n", "interpreter /no/such/python does not exist"),
     ] {
-        assert!(problem(text).is_some_and(|problem| problem.contains(expected)), "{text:?}");
+        assert!(diagnose(text).is_some_and(|problem| problem.contains(expected)), "{text:?}");
     }
-    assert_eq!(problem("#!/bin/sh\necho '\r'\r\n"), None);
-    assert_eq!(problem("\x7fELF"), None);
+    assert_eq!(diagnose("#!/bin/sh\necho '\r'\r\n"), None);
+    assert_eq!(diagnose("\x7fELF"), None);
 }

@@ -1,10 +1,11 @@
-//! Machines that are processes of this host, with a directory each: for `local` and `qemu`.
+//! Machines that are processes of this host, each with its own directory. The drivers `local` and
+//! `qemu` use them.
 //!
 //! ```text
 //! DATA/vms/account             identifies this set of machines
 //! DATA/vms/CLUSTER/.NAME.lock  held during a call
 //! DATA/vms/CLUSTER/NAME/       the driver's files, and:
-//!   process                    the id, start time and boot of its process
+//!   process                    the pid, start time and boot id of its process
 //!   process.log                the stdout and stderr of that process
 //!   spot                       marker: the exit of its process counts as a reclaim
 //!   created, deleting          markers: creation has finished, deletion has begun
@@ -12,9 +13,11 @@
 //!
 //! A driver locks a machine, and then:
 //!
-//! - **create**: if [`Vm::begin_create`], writes its files and calls [`Vm::start`];
-//! - **delete**: [`Vm::begin_delete`], its own cleanup, and [`Vm::remove`];
-//! - **reboot**: [`Vm::check_created`], [`Vm::kill`] and [`Vm::start`].
+//! - to **create** it, calls [`LockedVm::begin_create`], and if that returns true, writes its files
+//!   and calls [`LockedVm::start`];
+//! - to **delete** it, calls [`LockedVm::begin_delete`], cleans up, and calls [`LockedVm::remove`];
+//! - to **reboot** it, calls [`LockedVm::check_created`], [`LockedVm::kill`] and
+//!   [`LockedVm::start`].
 //!
 //! **Invariant.** A call can be cancelled or killed at any point, and repeated. A machine never has
 //! two processes, and never a process without a directory.
@@ -54,7 +57,8 @@ pub struct Vms {
     account: String,
 }
 
-/// One machine, which need not exist. Other calls for it wait until this value is dropped.
+/// The lock on one machine, which need not exist. Other calls for the machine wait until this value
+/// is dropped.
 #[derive(Debug)]
 pub struct Vm {
     directory: PathBuf,
@@ -62,7 +66,8 @@ pub struct Vm {
     lock: File,
 }
 
-/// The number of machines below a data directory, which may be another account's.
+/// The number of machines below a data directory. It creates nothing, so the directory may belong
+/// to another Unix user.
 ///
 /// # Errors
 /// If a directory cannot be read.
@@ -104,27 +109,33 @@ impl Vms {
         if !is_label(name) {
             return Err(invalid(format!("invalid machine name {name:?}: not a DNS label")));
         }
-        let parent = self.root.join(key.cluster.to_string());
-        create_directory(&parent)?;
-        let lock_path = parent.join(format!(".{name}.lock"));
+        let cluster_directory = self.root.join(key.cluster.to_string());
+        create_directory(&cluster_directory)?;
+        let lock_path = cluster_directory.join(format!(".{name}.lock"));
         loop {
             match try_lock(&lock_path).map_err(|error| file_error("lock", &lock_path, &error))? {
-                Some(lock) => return Ok(Vm { directory: parent.join(name), lock_path, lock }),
+                Some(lock) => {
+                    return Ok(Vm { directory: cluster_directory.join(name), lock_path, lock });
+                }
                 None => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
             }
         }
     }
 
-    /// The machines of a cluster, by name. It takes no lock, so a state may be transitional.
+    /// The machines of a cluster, sorted by name. It takes no lock, so a state may be transitional.
     ///
     /// # Errors
     /// If a directory cannot be read.
     pub fn list(&self, cluster: ClusterId) -> Result<Vec<ListedVm>, ProviderError> {
-        let parent = self.root.join(cluster.to_string());
-        let listed = |name: String| {
-            Ok(ListedVm { state: state(&parent.join(&name))?, name: name.into(), zone: None })
+        let cluster_directory = self.root.join(cluster.to_string());
+        let to_listed_vm = |name: String| {
+            Ok(ListedVm {
+                state: state(&cluster_directory.join(&name))?,
+                name: name.into(),
+                zone: None,
+            })
         };
-        subdirectories(&parent)?.into_iter().map(listed).collect()
+        subdirectories(&cluster_directory)?.into_iter().map(to_listed_vm).collect()
     }
 
     /// The machines of all clusters.
@@ -133,9 +144,9 @@ impl Vms {
     /// If a directory cannot be read.
     pub fn keys(&self) -> Result<Vec<VmKey>, ProviderError> {
         let mut keys = Vec::new();
-        for tag in subdirectories(&self.root)? {
-            let Ok(cluster) = tag.parse() else { continue };
-            let names = subdirectories(&self.root.join(tag))?.into_iter();
+        for cluster_text in subdirectories(&self.root)? {
+            let Ok(cluster) = cluster_text.parse() else { continue };
+            let names = subdirectories(&self.root.join(cluster_text))?.into_iter();
             keys.extend(names.map(|name| VmKey { cluster, name: name.into(), zone: None }));
         }
         Ok(keys)
@@ -144,40 +155,42 @@ impl Vms {
 
 /// Each method fails if a file of the machine or `/proc` cannot be accessed.
 impl Vm {
-    /// Its directory, which only the service's account can enter.
+    /// The machine's directory, which only the service's Unix user can enter.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Its state. An interrupted creation is `Failed` until the create call is repeated.
+    /// The machine's state. An interrupted creation is `Failed` until the create call is repeated.
     pub fn state(&self) -> Result<VmState, ProviderError> {
         state(&self.directory)
     }
 
-    /// Its process, if that is running.
+    /// The machine's process, if it is running.
     pub fn process(&self) -> Result<Option<Process>, ProviderError> {
         Process::find(&self.directory.join(PROCESS))
     }
 
-    /// Creates its directory. Returns false if it was created before: then nothing is left to do.
-    /// Otherwise it has no process, and its directory may contain files of an interrupted call.
+    /// Creates the machine's directory. Returns false if the machine was already created or is
+    /// being deleted: the caller then has nothing to do. Otherwise the machine has no process, and
+    /// its directory may contain files of an interrupted call.
     pub async fn begin_create(&self) -> Result<bool, ProviderError> {
         if self.has(CREATED)? || self.has(DELETING)? {
             return Ok(false);
         }
         create_directory(&self.directory)?;
-        // The process of an interrupted call may be about to exit without running its program.
+        // An interrupted call may have left a process. It cannot be reused, because it may be about
+        // to exit without running its program.
         self.kill().await?;
         Ok(true)
     }
 
-    /// Records how the machine is bought, so that killing a spot machine imitates a reclaim.
+    /// Records whether this is a spot machine, so that killing its process imitates a reclaim.
     pub fn set_capacity(&self, capacity: Capacity) -> Result<(), ProviderError> {
         if capacity == Capacity::Spot { self.write(SPOT, b"") } else { Ok(()) }
     }
 
-    /// Writes a private file of its directory, atomically and durably.
+    /// Writes a private file in the machine's directory, atomically and durably.
     pub fn write(&self, name: &str, content: &[u8]) -> Result<(), ProviderError> {
         write(&self.directory.join(name), content)
     }
@@ -191,13 +204,13 @@ impl Vm {
         let path = self.directory.join(LOG);
         let log = OpenOptions::new().create(true).append(true).mode(files::PRIVATE).open(&path);
         let log = log.map_err(|error| file_error("open", &path, &error))?;
-        let record = self.directory.join(PROCESS);
-        let process = Process::start(command, &self.directory, log, &record).await?;
+        let record_path = self.directory.join(PROCESS);
+        let process = Process::start(command, &self.directory, log, &record_path).await?;
         self.write(CREATED, b"")?;
         Ok(process)
     }
 
-    /// Fails unless it was created and is not being deleted.
+    /// Fails unless the machine was created and is not being deleted.
     pub fn check_created(&self) -> Result<(), ProviderError> {
         if self.has(CREATED)? && !self.has(DELETING)? {
             Ok(())
@@ -206,7 +219,7 @@ impl Vm {
         }
     }
 
-    /// Kills its process with the whole process group, and waits until the process has exited.
+    /// Kills the machine's process group, and waits until its process has exited.
     pub async fn kill(&self) -> Result<(), ProviderError> {
         match self.process()? {
             Some(process) => process.kill().await,
@@ -214,44 +227,46 @@ impl Vm {
         }
     }
 
-    /// Marks it as being deleted, and kills its process. Returns false if it does not exist.
+    /// Marks the machine as being deleted, and kills its process. Returns false if the machine does
+    /// not exist.
     pub async fn begin_delete(&self) -> Result<bool, ProviderError> {
         if !exists(&self.directory)? {
             return Ok(false);
         }
-        // An empty file needs no data block, so that a full disk can still be emptied.
+        // An empty marker needs no data block, so a machine can be deleted even if the disk is
+        // full.
         let marker = self.directory.join(DELETING);
         File::create(&marker).map_err(|error| file_error("create", &marker, &error))?;
         self.kill().await?;
         Ok(true)
     }
 
-    /// Removes its directory, after [`Vm::begin_delete`].
+    /// Removes the machine's directory. Call it after [`LockedVm::begin_delete`].
     pub async fn remove(self) -> Result<(), ProviderError> {
-        let remove = |vm: &Vm| match fs::remove_dir_all(&vm.directory) {
+        let remove_directory = |vm: &Vm| match fs::remove_dir_all(&vm.directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(file_error("remove", &vm.directory, &error))
             }
             _ => Ok(()),
         };
-        self.blocking(remove).await.map(drop)
+        self.blocking(remove_directory).await.map(drop)
     }
 
-    /// Does blocking work on another thread, which keeps the lock even if the call is cancelled.
+    /// Runs blocking work on another thread, which keeps the lock even if the call is cancelled.
     pub async fn blocking(
         self,
         work: impl FnOnce(&Vm) -> Result<(), ProviderError> + Send + 'static,
     ) -> Result<Vm, ProviderError> {
-        let task = tokio::task::spawn_blocking(move || work(&self).map(|()| self));
-        task.await.map_err(|error| transient(error.to_string()))?
+        let join_handle = tokio::task::spawn_blocking(move || work(&self).map(|()| self));
+        join_handle.await.map_err(|error| transient(error.to_string()))?
     }
 
-    /// The end of its process's stdout and stderr.
+    /// The end of the stdout and stderr of the machine's process.
     pub fn process_log(&self) -> Result<String, ProviderError> {
         self.tail(LOG)
     }
 
-    /// The end of a file of its directory; empty if there is no such file.
+    /// Reads the last 64 KiB of a file in the machine's directory; empty if there is no such file.
     pub fn tail(&self, name: &str) -> Result<String, ProviderError> {
         let path = self.directory.join(name);
         let read = || {
@@ -274,9 +289,9 @@ impl Vm {
 
 impl Drop for Vm {
     fn drop(&mut self) {
-        // A lock file that remains is reused by the next call.
+        // A failure is harmless: the next call reuses a lock file that remains.
         let _ = fs::remove_file(&self.lock_path);
-        // A child that was forked just now still has a copy of the descriptor.
+        // Closing the file might not unlock it: a child that was just forked shares the descriptor.
         let _ = self.lock.unlock();
     }
 }
@@ -295,15 +310,16 @@ fn state(directory: &Path) -> Result<VmState, ProviderError> {
     })
 }
 
-/// Locks a file; none: try again.
+/// Tries to lock a file. `None` means that the caller must try again.
 fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let mut options = OpenOptions::new();
     let file = options.create(true).append(true).mode(files::PRIVATE).open(path)?;
     match file.try_lock() {
-        // The previous holder removes the file, and a removed file excludes no later call.
+        // The previous holder removes the file, and a lock on a removed file does not exclude later
+        // calls. So the lock counts only if the path still names this inode.
         Ok(()) => {
             let inode = file.metadata()?.ino();
-            Ok(fs::metadata(path).is_ok_and(|found| found.ino() == inode).then_some(file))
+            Ok(fs::metadata(path).is_ok_and(|metadata| metadata.ino() == inode).then_some(file))
         }
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
@@ -315,16 +331,16 @@ fn is_label(name: &str) -> bool {
     (1..=63).contains(&name.len()) && name.bytes().all(is_valid)
 }
 
-/// The sorted names of the entries that can be machines or clusters.
+/// The sorted names of the subdirectories that can be machines or clusters.
 fn subdirectories(parent: &Path) -> Result<Vec<String>, ProviderError> {
-    let failed = |error| file_error("list", parent, &error);
+    let list_error = |error| file_error("list", parent, &error);
     let entries = match fs::read_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(failed)?,
+        entries => entries.map_err(list_error)?,
     };
     let mut names = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(failed)?;
+        let entry = entry.map_err(list_error)?;
         let name = entry.file_name().into_string().ok();
         names.extend(name.filter(|name| is_label(name) && entry.path().is_dir()));
     }
@@ -333,8 +349,8 @@ fn subdirectories(parent: &Path) -> Result<Vec<String>, ProviderError> {
 }
 
 fn create_directory(path: &Path) -> Result<(), ProviderError> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|error| file_error("create", path, &error))
+    let result = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    result.map_err(|error| file_error("create", path, &error))
 }
 
 fn exists(path: &Path) -> Result<bool, ProviderError> {

@@ -1,7 +1,7 @@
-//! A process that outlives its parent, and is identified by its id, start time and boot.
+//! A process that outlives its parent, and is identified by its pid, start time and boot id.
 //!
 //! **Invariant.** The program runs only after the process has been recorded on disk, so a crash of
-//! the parent leaves no process that cannot be found.
+//! the parent never leaves an untracked process.
 
 use crate::error::{file_error, transient};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -16,7 +16,8 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use yard_core::provision::ProviderError;
 
-/// Waits for a line from the parent, and exits if the parent dies first.
+/// A shell script that waits for a line from the parent, and then executes the program. It exits
+/// instead if the parent dies first.
 const GATE: &str = "read -r line && exec \"$@\" </dev/null";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// How long a process may take to exit after SIGKILL.
@@ -26,64 +27,68 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A process that was running when it was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// Its id, which is also that of its process group.
+    /// The process id, which is also the id of its process group.
     pub pid: i32,
-    /// Its start time, in ticks since the boot.
+    /// The start time, in clock ticks since the host booted.
     started: u64,
 }
 
 impl Process {
-    /// Starts a program in `directory`, with its stdout and stderr in `log`.
+    /// Starts a program in `directory`, with its stdout and stderr in `log`, and records the
+    /// process in the file `record_path`.
     pub(super) async fn start(
         command: &[OsString],
         directory: &Path,
         log: File,
-        record: &Path,
+        record_path: &Path,
     ) -> Result<Process, ProviderError> {
         let shell = Path::new("/bin/sh");
-        let failed = |error| file_error("run", shell, &error);
+        let run_error = |error| file_error("run", shell, &error);
         let mut gate = Command::new(shell);
         gate.args(["-c", GATE, "sh"]).args(command).current_dir(directory).process_group(0);
-        // These belong to the service's own systemd unit.
+        // These variables belong to the service's own systemd unit.
         gate.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("WATCHDOG_PID");
-        gate.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log);
-        let mut child = gate.spawn().map_err(failed)?;
-        let exited = || transient("the machine's process exited immediately");
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(exited)?;
-        let started = stat(pid)?.ok_or_else(exited)?.started;
-        super::write(record, format!("{pid} {started} {}\n", boot_id()?).as_bytes())?;
-        let mut stdin = child.stdin.take().ok_or_else(exited)?;
-        stdin.write_all(b"\n").await.map_err(failed)?;
+        gate.stdin(Stdio::piped()).stdout(log.try_clone().map_err(run_error)?).stderr(log);
+        let mut child = gate.spawn().map_err(run_error)?;
+        let exited_error = || transient("the machine's process exited immediately");
+        let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(exited_error)?;
+        let start_ticks = stat(pid)?.ok_or_else(exited_error)?.started;
+        super::write(record_path, format!("{pid} {start_ticks} {}\n", boot_id()?).as_bytes())?;
+        let mut stdin = child.stdin.take().ok_or_else(exited_error)?;
+        stdin.write_all(b"\n").await.map_err(run_error)?;
         // Tokio reaps the dropped child when it exits.
-        Ok(Process { pid, started })
+        Ok(Process { pid, started: start_ticks })
     }
 
     /// The recorded process, if it is running.
-    pub(super) fn find(record: &Path) -> Result<Option<Process>, ProviderError> {
-        let text = match std::fs::read_to_string(record) {
+    pub(super) fn find(record_path: &Path) -> Result<Option<Process>, ProviderError> {
+        let text = match std::fs::read_to_string(record_path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(file_error("read", record, &error)),
+            Err(error) => return Err(file_error("read", record_path, &error)),
         };
-        let damaged = || transient(format!("{} does not identify a process", record.display()));
+        let damaged_error =
+            || transient(format!("{} does not identify a process", record_path.display()));
         let fields: Vec<&str> = text.split_whitespace().collect();
-        let [pid, started, boot] = fields.as_slice() else { return Err(damaged()) };
-        let pid = pid.parse().ok().filter(|pid| *pid > 1).ok_or_else(damaged)?;
-        let process = Process { pid, started: started.parse().map_err(|_| damaged())? };
-        Ok((*boot == boot_id()? && process.is_running()?).then_some(process))
+        let [pid, start_ticks, recorded_boot_id] = fields.as_slice() else {
+            return Err(damaged_error());
+        };
+        let pid = pid.parse().ok().filter(|pid| *pid > 1).ok_or_else(damaged_error)?;
+        let process = Process { pid, started: start_ticks.parse().map_err(|_| damaged_error())? };
+        Ok((*recorded_boot_id == boot_id()? && process.is_running()?).then_some(process))
     }
 
-    /// Whether it still runs.
+    /// Whether the process is still running.
     ///
     /// # Errors
     /// If `/proc` cannot be read.
     pub fn is_running(self) -> Result<bool, ProviderError> {
-        // The first thread of a killed process is a zombie while the others still hold its files.
+        // The main thread of a killed process is a zombie while other threads still hold its files.
         let is_alive = |stat: Stat| !stat.is_zombie || stat.threads > 1;
         Ok(stat(self.pid)?.is_some_and(|stat| stat.started == self.started && is_alive(stat)))
     }
 
-    /// Kills it and its process group, and waits until it has exited.
+    /// Kills the process and its process group, and waits until the process has exited.
     pub(super) async fn kill(self) -> Result<(), ProviderError> {
         let pid = self.pid;
         let deadline = Instant::now() + EXIT_TIMEOUT;
@@ -103,6 +108,7 @@ impl Process {
     }
 }
 
+/// Fields of `/proc/PID/stat`.
 #[derive(Clone, Copy)]
 struct Stat {
     is_zombie: bool,
@@ -110,25 +116,29 @@ struct Stat {
     started: u64,
 }
 
-/// Reads `/proc/PID/stat`; none: there is no such process.
+/// Reads `/proc/PID/stat`. Returns `None` if there is no such process.
 fn stat(pid: i32) -> Result<Option<Stat>, ProviderError> {
     let path = format!("/proc/{pid}/stat");
-    let no_process = rustix::io::Errno::SRCH.raw_os_error();
+    let no_process_errno = rustix::io::Errno::SRCH.raw_os_error();
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) if error.raw_os_error() == Some(no_process) => return Ok(None),
-        // A full descriptor table must not make a running machine appear stopped.
+        Err(error) if error.raw_os_error() == Some(no_process_errno) => return Ok(None),
+        // Other errors, such as a full descriptor table, must not make a running machine appear
+        // stopped.
         Err(error) => return Err(file_error("read", Path::new(&path), &error)),
     };
     let text = String::from_utf8_lossy(&bytes);
     let parse = || {
-        // The name, in parentheses, may contain anything.
-        let fields: Vec<&str> = text.rsplit_once(") ")?.1.split(' ').collect();
+        // The command name, in parentheses, may contain anything. The indexes start after it.
+        const THREAD_COUNT_INDEX: usize = 17;
+        const START_TICKS_INDEX: usize = 19;
+        let (_, after_name) = text.rsplit_once(") ")?;
+        let fields: Vec<&str> = after_name.split(' ').collect();
         Some(Stat {
             is_zombie: matches!(*fields.first()?, "Z" | "X"),
-            threads: fields.get(17)?.parse().ok()?,
-            started: fields.get(19)?.parse().ok()?,
+            threads: fields.get(THREAD_COUNT_INDEX)?.parse().ok()?,
+            started: fields.get(START_TICKS_INDEX)?.parse().ok()?,
         })
     };
     parse().map(Some).ok_or_else(|| transient(format!("cannot parse {path}")))

@@ -4,6 +4,7 @@ fn key(cluster: u128, name: &str) -> VmKey {
     VmKey { cluster: ClusterId::from_u128(cluster), name: name.into(), zone: None }
 }
 
+/// Creates a machine as a driver would, and returns its running process.
 async fn create(vms: &Vms, key: &VmKey) -> Option<Process> {
     let vm = vms.lock(key).await.unwrap();
     if vm.begin_create().await.unwrap() {
@@ -26,68 +27,79 @@ async fn state_of(vms: &Vms, key: &VmKey) -> VmState {
 #[tokio::test]
 async fn calls_can_be_repeated_by_another_instance() {
     let directory = tempfile::tempdir().unwrap();
-    let first = Vms::open(directory.path());
-    let second = Vms::open(directory.path());
-    let first = first.unwrap();
-    let second = second.unwrap();
-    let vm = key(1, "a");
-    assert_eq!(first.account(), second.account());
-    let (one, two) = tokio::join!(create(&first, &vm), create(&second, &vm));
-    assert!(one.is_some() && one == two);
-    assert_eq!(first.keys().unwrap(), std::slice::from_ref(&vm));
+    let first_instance = Vms::open(directory.path()).unwrap();
+    let second_instance = Vms::open(directory.path()).unwrap();
+    let machine_key = key(1, "a");
+    assert_eq!(first_instance.account(), second_instance.account());
+    let (first_process, second_process) =
+        tokio::join!(create(&first_instance, &machine_key), create(&second_instance, &machine_key));
+    assert!(first_process.is_some() && first_process == second_process);
+    assert_eq!(first_instance.keys().unwrap(), std::slice::from_ref(&machine_key));
 
-    let foreign = key(2, "a");
-    assert_eq!(first.list(foreign.cluster).unwrap(), []);
-    delete(&first, &foreign).await;
-    assert_eq!(state_of(&first, &vm).await, VmState::Running);
+    let foreign_key = key(2, "a");
+    assert_eq!(first_instance.list(foreign_key.cluster).unwrap(), []);
+    delete(&first_instance, &foreign_key).await;
+    assert_eq!(state_of(&first_instance, &machine_key).await, VmState::Running);
 
-    first.lock(&vm).await.unwrap().kill().await.unwrap();
-    assert_eq!(create(&second, &vm).await, None, "a stopped machine is not started again");
-    assert_eq!(state_of(&first, &vm).await, VmState::Stopped { reclaimed: false });
+    first_instance.lock(&machine_key).await.unwrap().kill().await.unwrap();
+    assert_eq!(
+        create(&second_instance, &machine_key).await,
+        None,
+        "a stopped machine is not started again"
+    );
+    assert_eq!(
+        state_of(&first_instance, &machine_key).await,
+        VmState::Stopped { reclaimed: false }
+    );
     for _ in 0..2 {
-        delete(&second, &vm).await;
-        assert_eq!(state_of(&first, &vm).await, VmState::NotFound);
+        delete(&second_instance, &machine_key).await;
+        assert_eq!(state_of(&first_instance, &machine_key).await, VmState::NotFound);
     }
-    assert_eq!(fs::read_dir(first.root.join(vm.cluster.to_string())).unwrap().count(), 0);
+    assert_eq!(
+        fs::read_dir(first_instance.root.join(machine_key.cluster.to_string())).unwrap().count(),
+        0
+    );
 }
 
 #[tokio::test]
 async fn interrupted_calls_leave_no_second_process() {
     let directory = tempfile::tempdir().unwrap();
     let vms = Vms::open(directory.path()).unwrap();
-    let vm = key(1, "a");
-    let first = create(&vms, &vm).await.unwrap();
-    fs::remove_file(vms.lock(&vm).await.unwrap().directory().join(CREATED)).unwrap();
-    assert!(matches!(state_of(&vms, &vm).await, VmState::Failed(_)));
-    let second = create(&vms, &vm).await.unwrap();
-    assert!(!first.is_running().unwrap() && second.is_running().unwrap());
+    let machine_key = key(1, "a");
+    let first_process = create(&vms, &machine_key).await.unwrap();
+    // Imitate a create call that was interrupted before it wrote the marker.
+    fs::remove_file(vms.lock(&machine_key).await.unwrap().directory().join(CREATED)).unwrap();
+    assert!(matches!(state_of(&vms, &machine_key).await, VmState::Failed(_)));
+    let second_process = create(&vms, &machine_key).await.unwrap();
+    assert!(!first_process.is_running().unwrap() && second_process.is_running().unwrap());
 
-    assert!(vms.lock(&vm).await.unwrap().begin_delete().await.unwrap());
-    assert_eq!(state_of(&vms, &vm).await, VmState::Deleting);
-    assert_eq!(create(&vms, &vm).await, None);
+    assert!(vms.lock(&machine_key).await.unwrap().begin_delete().await.unwrap());
+    assert_eq!(state_of(&vms, &machine_key).await, VmState::Deleting);
+    assert_eq!(create(&vms, &machine_key).await, None);
 }
 
 #[tokio::test]
 async fn a_reused_process_id_is_not_killed() {
     let directory = tempfile::tempdir().unwrap();
     let vms = Vms::open(directory.path()).unwrap();
-    let vm = key(1, "a");
-    let other = key(1, "b");
-    let process = create(&vms, &other).await.unwrap();
-    let record = vms.lock(&other).await.unwrap().tail(PROCESS).unwrap();
-    let [pid, started, boot] = record.split_whitespace().collect::<Vec<_>>()[..] else {
+    let machine_key = key(1, "a");
+    let other_key = key(1, "b");
+    let other_process = create(&vms, &other_key).await.unwrap();
+    let record = vms.lock(&other_key).await.unwrap().tail(PROCESS).unwrap();
+    let [pid, start_ticks, boot_id] = record.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{record}")
     };
-    for stale in [format!("{pid} 1 {boot}"), format!("{pid} {started} earlier-boot")] {
-        let locked = vms.lock(&vm).await.unwrap();
-        locked.begin_create().await.unwrap();
-        locked.write(PROCESS, stale.as_bytes()).unwrap();
-        drop(locked);
-        delete(&vms, &vm).await;
-        assert!(process.is_running().unwrap());
+    for stale_record in [format!("{pid} 1 {boot_id}"), format!("{pid} {start_ticks} earlier-boot")]
+    {
+        let locked_vm = vms.lock(&machine_key).await.unwrap();
+        locked_vm.begin_create().await.unwrap();
+        locked_vm.write(PROCESS, stale_record.as_bytes()).unwrap();
+        drop(locked_vm);
+        delete(&vms, &machine_key).await;
+        assert!(other_process.is_running().unwrap());
     }
-    delete(&vms, &other).await;
-    assert!(!process.is_running().unwrap());
+    delete(&vms, &other_key).await;
+    assert!(!other_process.is_running().unwrap());
 }
 
 #[tokio::test]

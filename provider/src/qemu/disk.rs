@@ -8,8 +8,9 @@ use tokio::process::Command;
 use yard_core::provision::ProviderError;
 
 /// The program that inspects and creates disks.
-pub(super) const PROGRAM: &str = "qemu-img";
+pub(super) const QEMU_IMG: &str = "qemu-img";
 
+/// The output of `qemu-img info`.
 #[derive(Deserialize)]
 struct Info {
     format: String,
@@ -17,34 +18,44 @@ struct Info {
     bytes: u64,
 }
 
-/// Creates or replaces a disk that reads from `image`, and is at least as large.
-pub(super) async fn create(disk: &Path, image: &Path, bytes: u64) -> Result<(), ProviderError> {
-    let unusable = |why: String| {
+/// Creates or replaces a disk that is backed by `image`. Its size is `size_bytes`, or that of the
+/// image if the image is larger.
+pub(super) async fn create(
+    disk: &Path,
+    image: &Path,
+    size_bytes: u64,
+) -> Result<(), ProviderError> {
+    let unusable_image = |reason: String| {
         invalid(format!(
-            "cannot use the VM image {} on the provider's host: {why}",
+            "cannot use the VM image {} on the provider's host: {reason}",
             image.display()
         ))
     };
     if !image.is_absolute() {
-        return Err(unusable("the path is relative; give --vm-image an absolute path".into()));
+        return Err(unusable_image(
+            "the path is relative; give --vm-image an absolute path".into(),
+        ));
     }
-    if !image.metadata().map_err(|error| unusable(error.to_string()))?.is_file() {
-        return Err(unusable("the path is not a regular file".into()));
+    if !image.metadata().map_err(|error| unusable_image(error.to_string()))?.is_file() {
+        return Err(unusable_image("the path is not a regular file".into()));
     }
-    let info = run(Command::new(PROGRAM).args(["info", "--output=json"]).arg(image)).await;
-    let info = serde_json::from_slice::<Info>(&info.map_err(unusable)?);
-    let info = info.map_err(|error| unusable(format!("unexpected output of qemu-img: {error}")))?;
-    let mut command = Command::new(PROGRAM);
+    let info = run(Command::new(QEMU_IMG).args(["info", "--output=json"]).arg(image)).await;
+    let info = serde_json::from_slice::<Info>(&info.map_err(unusable_image)?);
+    let info =
+        info.map_err(|error| unusable_image(format!("unexpected output of qemu-img: {error}")))?;
+    let mut command = Command::new(QEMU_IMG);
     command.args(["create", "-q", "-f", "qcow2", "-F", &info.format, "-b"]).arg(image).arg(disk);
-    let created = run(command.arg(bytes.max(info.bytes).to_string())).await;
-    created.map(drop).map_err(|why| transient(format!("cannot create {}: {why}", disk.display())))
+    let result = run(command.arg(size_bytes.max(info.bytes).to_string())).await;
+    result
+        .map(drop)
+        .map_err(|reason| transient(format!("cannot create {}: {reason}", disk.display())))
 }
 
-/// The stdout of a command, or its error.
+/// Runs `qemu-img`. Returns its stdout, or an error message.
 async fn run(command: &mut Command) -> Result<Vec<u8>, String> {
     match command.stdin(Stdio::null()).kill_on_drop(true).output().await {
         Ok(output) if output.status.success() => Ok(output.stdout),
         Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().into()),
-        Err(error) => Err(format!("cannot run {PROGRAM}: {error}")),
+        Err(error) => Err(format!("cannot run {QEMU_IMG}: {error}")),
     }
 }

@@ -38,15 +38,16 @@ use yard_common::id::ClusterId;
 use yard_core::provision::{ProviderError, Resources};
 use yard_runtime::config::Section;
 
-const PROGRAM: &str = "qemu-system-x86_64";
+const QEMU_PROGRAM: &str = "qemu-system-x86_64";
 const DISK: &str = "disk.qcow2";
 const SEED: &str = "seed";
 const ADDRESS: &str = "address";
 const COMMAND: &str = "command";
 const CONSOLE: &str = "console.log";
-/// The lock that is held while an address is chosen. No machine has this name.
+/// A pseudo machine name, whose lock is held while an address is chosen. No real machine has it.
 const ADDRESS_LOCK: &str = "-addresses";
-/// Size of a console log; a larger one is cut to its end when the VM's state is read.
+/// The size limit of a console log. A larger one is truncated to its tail when the VM's state is
+/// read.
 const CONSOLE_BYTES_MAX: u64 = 16 << 20;
 /// If QEMU exits within this time, the call fails with its error.
 const STARTUP: Duration = Duration::from_millis(300);
@@ -61,24 +62,33 @@ impl DriverSettings for Settings {
         if std::env::consts::ARCH != "x86_64" {
             return Err(invalid("the qemu provider needs an x86-64 host"));
         }
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        for program in [PROGRAM, disk::PROGRAM] {
-            if !std::env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
+        let search_path = std::env::var_os("PATH").unwrap_or_default();
+        for program in [QEMU_PROGRAM, disk::QEMU_IMG] {
+            if !std::env::split_paths(&search_path)
+                .any(|directory| directory.join(program).is_file())
+            {
                 return Err(invalid(format!(
                     "the qemu provider needs {program}; on Debian and Ubuntu, run: apt-get \
                      install qemu-system-x86 qemu-utils"
                 )));
             }
         }
-        let kvm = match (self.accelerator, check_kvm()) {
+        let uses_kvm = match (self.accelerator, check_kvm()) {
             (Accelerator::Tcg, _) => false,
             (Accelerator::Kvm, _) | (Accelerator::Auto, Ok(())) => true,
-            (Accelerator::Auto, Err(why)) => {
-                tracing::warn!(why, "KVM is not available; VMs are emulated, which is slow");
+            (Accelerator::Auto, Err(reason)) => {
+                tracing::warn!(
+                    why = reason,
+                    "KVM is not available; VMs are emulated, which is slow"
+                );
                 false
             }
         };
-        Ok(Arc::new(Qemu { vms: Vms::open(&context.directory)?, settings: self.clone(), kvm }))
+        Ok(Arc::new(Qemu {
+            vms: Vms::open(&context.directory)?,
+            settings: self.clone(),
+            kvm: uses_kvm,
+        }))
     }
 
     fn runs_machines_here(&self) -> bool {
@@ -102,28 +112,29 @@ impl Driver for Qemu {
         parse_shape(shape).map(Shape::resources)
     }
 
-    async fn create(&self, new: &NewVm) -> Result<(), ProviderError> {
-        let shape = parse_shape(&new.offering.shape)?;
-        let image = new.bootstrap.vm_image.as_deref().map(Path::new);
+    async fn create(&self, new_vm: &NewVm) -> Result<(), ProviderError> {
+        let shape = parse_shape(&new_vm.offering.shape)?;
+        let image = new_vm.bootstrap.vm_image.as_deref().map(Path::new);
         let image = image.or(self.settings.image.as_deref()).ok_or_else(|| {
-            let pool = &new.pool;
+            let pool = &new_vm.pool;
             invalid(format!("no VM image; run: yard pool set {pool} --vm-image /path/of/image"))
         })?;
-        let vm = self.vms.lock(&new.key).await?;
+        let vm = self.vms.lock(&new_vm.key).await?;
         if !vm.begin_create().await? {
             return Ok(());
         }
-        vm.set_capacity(new.capacity)?;
-        let network = self.network(&vm, new).await?;
+        vm.set_capacity(new_vm.capacity)?;
+        let network = self.network(&vm, new_vm).await?;
         disk::create(&vm.directory().join(DISK), image, self.settings.disk.0).await?;
-        let name = &*new.key.name;
-        let seed = vm.directory().join(SEED);
-        fs::create_dir_all(&seed).map_err(|error| file_error("create", &seed, &error))?;
+        let name = &*new_vm.key.name;
+        let seed_directory = vm.directory().join(SEED);
+        fs::create_dir_all(&seed_directory)
+            .map_err(|error| file_error("create", &seed_directory, &error))?;
         let meta_data = network.meta_data(name);
-        let config = network.config(name);
+        let network_config = network.config(name);
         vm.write(&format!("{SEED}/meta-data"), meta_data.to_string().as_bytes())?;
-        vm.write(&format!("{SEED}/network-config"), config.to_string().as_bytes())?;
-        vm.write(&format!("{SEED}/user-data"), new.user_data.as_bytes())?;
+        vm.write(&format!("{SEED}/network-config"), network_config.to_string().as_bytes())?;
+        vm.write(&format!("{SEED}/user-data"), new_vm.user_data.as_bytes())?;
         vm.write(COMMAND, command(name, shape, self.kvm, &network).join("\n").as_bytes())?;
         start(&vm).await
     }
@@ -160,12 +171,13 @@ impl Driver for Qemu {
 
 impl Qemu {
     /// Chooses the network of a new VM, and records its address.
-    async fn network(&self, vm: &Vm, new: &NewVm) -> Result<Network, ProviderError> {
-        let VmKey { cluster, name, .. } = &new.key;
+    async fn network(&self, vm: &Vm, new_vm: &NewVm) -> Result<Network, ProviderError> {
+        let VmKey { cluster, name, .. } = &new_vm.key;
         if let Some(bridge) = &self.settings.bridge {
-            let is_loopback =
-                |at: &str| at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
-            return match new.bootstrap.servers.iter().find(|server| is_loopback(server)) {
+            let is_loopback = |server: &str| {
+                server.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+            };
+            return match new_vm.bootstrap.servers.iter().find(|server| is_loopback(server)) {
                 Some(server) => Err(invalid(format!(
                     "VMs on the bridge {bridge} cannot reach the coordinator at {server}; remove \
                      qemu.bridge from the provider's configuration"
@@ -173,14 +185,14 @@ impl Qemu {
                 None => Ok(Network::Bridge(bridge.clone())),
             };
         }
-        let lock = VmKey { cluster: *cluster, name: ADDRESS_LOCK.into(), zone: None };
-        let _lock = self.vms.lock(&lock).await?;
-        let mut taken = BTreeSet::new();
-        for other in self.vms.list(*cluster)?.iter().filter(|other| other.name != *name) {
-            let text = vm.tail(&format!("../{}/{ADDRESS}", other.name))?;
-            taken.extend(text.parse::<Ipv4Addr>());
+        let lock_key = VmKey { cluster: *cluster, name: ADDRESS_LOCK.into(), zone: None };
+        let _lock = self.vms.lock(&lock_key).await?;
+        let mut taken_addresses = BTreeSet::new();
+        for other_vm in self.vms.list(*cluster)?.iter().filter(|other_vm| other_vm.name != *name) {
+            let address_text = vm.tail(&format!("../{}/{ADDRESS}", other_vm.name))?;
+            taken_addresses.extend(address_text.parse::<Ipv4Addr>());
         }
-        let address = network::free_address(name, &taken);
+        let address = network::free_address(name, &taken_addresses);
         let address = address.ok_or_else(|| capacity("the VMs' network has no free address"))?;
         vm.write(ADDRESS, address.to_string().as_bytes())?;
         let group = network::group(&format!("{}/{cluster}", self.vms.account()));
@@ -195,13 +207,13 @@ fn parse_shape(name: &str) -> Result<Shape, ProviderError> {
     }
 }
 
-/// Why KVM cannot be used. Some sandboxes have a `/dev/kvm` without hardware virtualization, under
-/// which a stock kernel does not boot.
+/// Fails with the reason if KVM cannot be used. Some sandboxes have a `/dev/kvm` without hardware
+/// virtualization, under which a stock kernel does not boot.
 fn check_kvm() -> Result<(), String> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/kvm");
     device.map_err(|error| format!("cannot open /dev/kvm: {error}"))?;
-    let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    if cpus.split_whitespace().any(|flag| flag == "vmx" || flag == "svm") {
+    let cpu_info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    if cpu_info.split_whitespace().any(|flag| flag == "vmx" || flag == "svm") {
         Ok(())
     } else {
         Err("the CPU has no hardware virtualization".into())
@@ -209,28 +221,28 @@ fn check_kvm() -> Result<(), String> {
 }
 
 /// QEMU's command line. Its paths are relative to the VM's directory, and so need no quoting.
-fn command(name: &str, shape: Shape, kvm: bool, network: &Network) -> Vec<String> {
-    // An x86-64-v2 CPU: five-level paging and AVX are costly to emulate.
-    let (accelerator, cpu) = if kvm { ("kvm", "host") } else { ("tcg", "Westmere") };
+fn command(name: &str, shape: Shape, uses_kvm: bool, network: &Network) -> Vec<String> {
+    // The emulated CPU is only x86-64-v2: five-level paging and AVX are costly to emulate.
+    let (accelerator, cpu) = if uses_kvm { ("kvm", "host") } else { ("tcg", "Westmere") };
     let cpus = shape.cpus;
-    let mib = shape.memory_bytes >> 20;
+    let memory_mib = shape.memory_bytes >> 20;
     // A VM does not outlive a crash of this host, so flushes need not reach the host's disk.
-    let fixed = format!(
-        "{PROGRAM} -name {name} -machine q35 -accel {accelerator} -cpu {cpu} -smp {cpus} \
-         -m {mib} -nodefaults -no-user-config -display none -device virtio-rng-pci \
+    let common_arguments = format!(
+        "{QEMU_PROGRAM} -name {name} -machine q35 -accel {accelerator} -cpu {cpu} -smp {cpus} \
+         -m {memory_mib} -nodefaults -no-user-config -display none -device virtio-rng-pci \
          -chardev file,id=console,path={CONSOLE},append=on -serial chardev:console \
          -drive id=root,if=none,file={DISK},format=qcow2,cache=unsafe,discard=unmap \
          -device virtio-blk-pci,drive=root,bootindex=0 \
          -blockdev vvfat,node-name=seed,dir={SEED},label=cidata,read-only=on \
          -device virtio-blk-pci,drive=seed"
     );
-    // The sandbox would keep QEMU from running its setuid bridge helper.
+    // With a bridge, the sandbox is off: it would keep QEMU from running its setuid bridge helper.
     let sandbox = match network {
         Network::Private { .. } => "-sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny",
         Network::Bridge(_) => "",
     };
-    let words = fixed.split_whitespace().chain(sandbox.split_whitespace());
-    words.map(String::from).chain(network.arguments(name)).collect()
+    let arguments = common_arguments.split_whitespace().chain(sandbox.split_whitespace());
+    arguments.map(String::from).chain(network.arguments(name)).collect()
 }
 
 /// Starts QEMU with the recorded command.
@@ -245,10 +257,11 @@ async fn start(vm: &Vm) -> Result<(), ProviderError> {
     }
 }
 
-/// QEMU appends to the log, so the file is cut in place.
+/// Truncates an oversized console log to its tail. QEMU keeps the file open for appending, so it is
+/// rewritten in place.
 fn trim_console(vm: &Vm) -> Result<(), ProviderError> {
     let path = vm.directory().join(CONSOLE);
-    if !path.metadata().is_ok_and(|file| file.len() > CONSOLE_BYTES_MAX) {
+    if !path.metadata().is_ok_and(|metadata| metadata.len() > CONSOLE_BYTES_MAX) {
         return Ok(());
     }
     fs::write(&path, vm.tail(CONSOLE)?).map_err(|error| file_error("write", &path, &error))

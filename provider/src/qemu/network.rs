@@ -1,8 +1,8 @@
-//! The network of a VM: QEMU's arguments, and what the guest is configured with.
+//! The network of a VM: QEMU's arguments, and the guest's configuration.
 //!
 //! Without a bridge, a VM has two interfaces, and neither needs root. The first is QEMU's NAT,
-//! which reaches this host's loopback and whatever this host reaches. The second connects the VMs
-//! of one cluster, by multicast on this host's loopback.
+//! which reaches this host's loopback and every network that this host reaches. The second connects
+//! the VMs of one cluster, by multicast on this host's loopback.
 
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -14,13 +14,14 @@ const NAT_HOST: &str = "10.0.2.2";
 const NAT_DNS: &str = "10.0.2.3";
 const NAT_GUEST: &str = "10.0.2.15/24";
 const NAT_MAC: &str = "52:54:00:12:34:56";
-/// The VMs' own network, a /16 from a range that the internet does not route (RFC 2544).
+/// The first two octets of the VMs' private network: a /16 from a range that the internet does not
+/// route (RFC 2544).
 const SUBNET: [u8; 2] = [198, 18];
 
 /// How one VM is connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Network {
-    /// NAT, and an address on the network that this multicast group carries.
+    /// NAT, and an address on the private network, whose frames the multicast `group` carries.
     Private { group: SocketAddrV4, address: Ipv4Addr },
     /// A port of the bridge with this name.
     Bridge(String),
@@ -35,9 +36,9 @@ impl Network {
         };
         match self {
             Network::Private { group, .. } => {
-                let peers = format!("socket,mcast={group},localaddr=127.0.0.1");
+                let peers_backend = format!("socket,mcast={group},localaddr=127.0.0.1");
                 let nat = interface("nat", "user,ipv6=off".into(), NAT_MAC);
-                [nat, interface("peers", peers, &mac(name))].concat()
+                [nat, interface("peers", peers_backend, &mac(name))].concat()
             }
             Network::Bridge(bridge) => {
                 interface("bridge", format!("bridge,br={bridge}"), &mac(name)).into()
@@ -63,14 +64,17 @@ impl Network {
         };
         let interfaces = match self {
             Network::Private { address, .. } => {
-                let nat = json!({
+                let nat_subnet = json!({
                     "type": "static",
                     "address": NAT_GUEST,
                     "gateway": NAT_HOST,
                     "dns_nameservers": [NAT_DNS],
                 });
-                let peers = json!({"type": "static", "address": format!("{address}/16")});
-                vec![interface("nat0", NAT_MAC, nat), interface("yard0", &mac(name), peers)]
+                let peers_subnet = json!({"type": "static", "address": format!("{address}/16")});
+                vec![
+                    interface("nat0", NAT_MAC, nat_subnet),
+                    interface("yard0", &mac(name), peers_subnet),
+                ]
             }
             Network::Bridge(_) => vec![interface("yard0", &mac(name), json!({"type": "dhcp"}))],
         };
@@ -78,29 +82,37 @@ impl Network {
     }
 }
 
-/// The multicast group of a set of VMs. Its port is below the range of ephemeral ports.
-pub(super) fn group(set: &str) -> SocketAddrV4 {
-    let [a, b, c, d, ..] = hash(set);
-    SocketAddrV4::new(Ipv4Addr::new(239, 192, a, b), 20_000 + u16::from_be_bytes([c, d]) % 10_000)
+/// The multicast group of the VMs that `vm_set_id` identifies. Its port is below the range of
+/// ephemeral ports.
+pub(super) fn group(vm_set_id: &str) -> SocketAddrV4 {
+    let [third_octet, fourth_octet, port_high, port_low, ..] = hash(vm_set_id);
+    let address = Ipv4Addr::new(239, 192, third_octet, fourth_octet);
+    let port = 20_000 + u16::from_be_bytes([port_high, port_low]) % 10_000;
+    SocketAddrV4::new(address, port)
 }
 
-/// An address that is not taken. The search starts at a hash of the name, so that a replacement
-/// does not get the address that its peers still have in their ARP caches.
+/// An address that is not taken. The search starts at a hash of the name, so that a replacement VM
+/// does not get its predecessor's address, which peers still have in their ARP caches.
 pub(super) fn free_address(name: &str, taken: &BTreeSet<Ipv4Addr>) -> Option<Ipv4Addr> {
-    let [a, b, ..] = hash(name);
-    let hosts = (0..=u16::MAX).map(|step| u16::from_be_bytes([a, b]).wrapping_add(step));
+    let [high_byte, low_byte, ..] = hash(name);
+    let first_host = u16::from_be_bytes([high_byte, low_byte]);
+    let hosts = (0..=u16::MAX).map(|step| first_host.wrapping_add(step));
+    // Skip the network address and the broadcast address.
     let hosts = hosts.filter(|host| ![0, u16::MAX].contains(host)).map(u16::to_be_bytes);
-    hosts.map(|[c, d]| Ipv4Addr::new(SUBNET[0], SUBNET[1], c, d)).find(|one| !taken.contains(one))
+    let mut addresses = hosts.map(|[third_octet, fourth_octet]| {
+        Ipv4Addr::new(SUBNET[0], SUBNET[1], third_octet, fourth_octet)
+    });
+    addresses.find(|address| !taken.contains(address))
 }
 
-/// A locally administered unicast address.
+/// The MAC address of the VM `name`: a locally administered unicast address.
 fn mac(name: &str) -> String {
     let bytes: Vec<String> = hash(name)[..5].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("02:{}", bytes.join(":"))
 }
 
 fn hash(text: &str) -> Hash {
-    let mut hash = Sha256::default();
-    hash.update(text.as_bytes());
-    hash.finish()
+    let mut hasher = Sha256::default();
+    hasher.update(text.as_bytes());
+    hasher.finish()
 }

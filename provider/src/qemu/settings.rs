@@ -8,18 +8,18 @@ use yard_runtime::config::Section;
 
 /// The size of a VM's disk, unless the configuration sets another.
 const DISK: Bytes = Bytes(20 << 30);
-/// The longest name of a Linux network interface.
+/// The length limit of a Linux network interface's name.
 const INTERFACE_BYTES_MAX: usize = 15;
 
 /// The settings of the `qemu` driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
-    /// The image of pools that name none.
+    /// The image for pools without `--vm-image`.
     pub(super) image: Option<PathBuf>,
     pub(super) accelerator: Accelerator,
     /// The size of each disk, unless the image is larger.
     pub(super) disk: Bytes,
-    /// The operator's bridge; none: NAT and a private network.
+    /// The operator's bridge; `None` for NAT and a private network.
     pub(super) bridge: Option<String>,
 }
 
@@ -38,16 +38,16 @@ impl Settings {
         section.about("Disk image with cloud-init, for pools without --vm-image");
         let image = section.optional::<PathBuf>("image", "an absolute path");
         if let Some(path) = image.as_ref().filter(|path| !path.is_absolute()) {
-            let shown = path.display().to_string();
-            section.refuse("image", &shown, "the path is relative", "write an absolute path");
+            let path_text = path.display().to_string();
+            section.refuse("image", &path_text, "the path is relative", "write an absolute path");
         }
         section.about("kvm, tcg (emulation), or auto: KVM if this host supports it");
         let accelerator = section.value("accelerator", Accelerator::Auto, "auto, kvm or tcg");
         section.about("Size of each VM's disk; only written blocks take space on this host");
-        let disk = section.value("disk", DISK, "an amount such as \"100GiB\"");
+        let disk_size = section.value("disk", DISK, "an amount such as \"100GiB\"");
         section.about("Bridge with a DHCP server; default: NAT, and a network among the VMs");
         let bridge = section.optional::<Bridge>("bridge", "an interface name such as \"br0\"");
-        Settings { image, accelerator, disk, bridge: bridge.map(|bridge| bridge.0) }
+        Settings { image, accelerator, disk: disk_size, bridge: bridge.map(|Bridge(name)| name) }
     }
 }
 
@@ -55,8 +55,11 @@ impl FromStr for Accelerator {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Accelerator, &'static str> {
-        let all = [Accelerator::Auto, Accelerator::Kvm, Accelerator::Tcg];
-        all.into_iter().find(|one| one.to_string() == text).ok_or("unknown accelerator")
+        let accelerators = [Accelerator::Auto, Accelerator::Kvm, Accelerator::Tcg];
+        accelerators
+            .into_iter()
+            .find(|accelerator| accelerator.to_string() == text)
+            .ok_or("unknown accelerator")
     }
 }
 
@@ -70,6 +73,7 @@ impl fmt::Display for Accelerator {
     }
 }
 
+/// The validated name of a bridge interface.
 struct Bridge(String);
 
 impl FromStr for Bridge {

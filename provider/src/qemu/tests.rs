@@ -1,4 +1,4 @@
-//! No VM boots here: `scripts/demo-pool` does that.
+//! These tests boot no VM. `scripts/demo-pool` does.
 
 use super::*;
 use yard_core::provision::{Bootstrap, Capacity, ErrorKind, Offering};
@@ -10,8 +10,12 @@ fn settings(text: &str) -> Result<Settings, config::ConfigError> {
     config::read(file.path(), |root| Some(Settings::read(root)))
 }
 
-fn driver(directory: &Path, text: &str) -> Qemu {
-    Qemu { vms: Vms::open(directory).unwrap(), settings: settings(text).unwrap(), kvm: false }
+fn driver(directory: &Path, settings_text: &str) -> Qemu {
+    Qemu {
+        vms: Vms::open(directory).unwrap(),
+        settings: settings(settings_text).unwrap(),
+        kvm: false,
+    }
 }
 
 fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
@@ -31,15 +35,16 @@ fn new_vm(name: &str, shape: &str, image: Option<&str>) -> NewVm {
 #[test]
 fn invalid_settings_are_refused() {
     assert_eq!(settings("accelerator = \"tcg\"").unwrap().accelerator, Accelerator::Tcg);
-    for bad in ["accelerator = \"xen\"", "image = \"a.img\"", "bridge = \"br0,helper=/x\""] {
-        assert!(settings(bad).is_err(), "{bad}");
+    for invalid_text in ["accelerator = \"xen\"", "image = \"a.img\"", "bridge = \"br0,helper=/x\""]
+    {
+        assert!(settings(invalid_text).is_err(), "{invalid_text}");
     }
 }
 
 #[tokio::test]
 async fn an_unusable_request_names_its_fix_and_can_be_deleted() {
     let directory = tempfile::tempdir().unwrap();
-    for (text, shape, image, expected) in [
+    for (settings_text, shape, image, expected) in [
         ("", "1cpu-1gb", None, "yard pool set gpu --vm-image"),
         ("", "1cpu-1gb", Some("debian.img"), "absolute path"),
         ("", "1cpu-1gb", Some("/no/such.img"), "/no/such.img"),
@@ -47,7 +52,7 @@ async fn an_unusable_request_names_its_fix_and_can_be_deleted() {
         ("", "1cpu-1gb-1gpu", Some("/a.img"), "have no GPUs"),
         ("bridge = \"br0\"", "1cpu-1gb", Some("/a.img"), "cannot reach the coordinator"),
     ] {
-        let qemu = driver(directory.path(), text);
+        let qemu = driver(directory.path(), settings_text);
         let vm = new_vm("gpu-a", shape, image);
         let error = qemu.create(&vm).await.unwrap_err();
         assert!(error.kind == ErrorKind::Invalid && error.message.contains(expected), "{error:?}");
@@ -60,17 +65,18 @@ async fn an_unusable_request_names_its_fix_and_can_be_deleted() {
 async fn an_address_is_stable_and_not_given_twice() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = driver(directory.path(), "");
-    let first = new_vm("gpu-a", "", None);
-    let second = new_vm("gpu-b", "", None);
-    let preferred = network::free_address("gpu-b", &BTreeSet::new()).unwrap();
-    let other = qemu.vms.lock(&first.key).await.unwrap();
-    other.begin_create().await.unwrap();
-    other.write(ADDRESS, preferred.to_string().as_bytes()).unwrap();
-    let vm = qemu.vms.lock(&second.key).await.unwrap();
-    vm.begin_create().await.unwrap();
-    let network = qemu.network(&vm, &second).await.unwrap();
-    assert!(matches!(network, Network::Private { address, .. } if address != preferred));
-    assert_eq!(qemu.network(&vm, &second).await.unwrap(), network);
+    let first_vm = new_vm("gpu-a", "", None);
+    let second_vm = new_vm("gpu-b", "", None);
+    // Give the first VM the address that the second would prefer.
+    let preferred_address = network::free_address("gpu-b", &BTreeSet::new()).unwrap();
+    let locked_first = qemu.vms.lock(&first_vm.key).await.unwrap();
+    locked_first.begin_create().await.unwrap();
+    locked_first.write(ADDRESS, preferred_address.to_string().as_bytes()).unwrap();
+    let locked_second = qemu.vms.lock(&second_vm.key).await.unwrap();
+    locked_second.begin_create().await.unwrap();
+    let network = qemu.network(&locked_second, &second_vm).await.unwrap();
+    assert!(matches!(network, Network::Private { address, .. } if address != preferred_address));
+    assert_eq!(qemu.network(&locked_second, &second_vm).await.unwrap(), network);
 }
 
 #[tokio::test]
