@@ -1,4 +1,4 @@
-//! `yard pool check`: whether a provider could create a pool's VMs. It creates nothing.
+//! `yard pool check`: checks whether a provider could create a pool's VMs, without creating any.
 
 use crate::driver::{Driver, NewVm, VmKey};
 use crate::text;
@@ -6,10 +6,10 @@ use yard_core::provision::{Bootstrap, PoolCheck, ProviderError, machine_name};
 use yard_proto::v1::{FindingOutcome, PoolFinding};
 use zeroize::Zeroizing;
 
-/// Length of one finding; a longer one is cut.
+/// The size limit of a finding's message. A longer message is truncated.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
-/// The findings of a check, without repetitions.
+/// The findings of a check, without duplicates.
 #[derive(Debug, Default)]
 pub struct Report(pub(crate) Vec<PoolFinding>);
 
@@ -34,7 +34,7 @@ impl Report {
         self.add(subject, FindingOutcome::Failed, message.as_ref());
     }
 
-    /// Reports an error, or returns the value.
+    /// Returns the value of a successful result. Reports an error as a failed finding.
     pub(crate) fn require<T>(
         &mut self,
         subject: &str,
@@ -43,16 +43,23 @@ impl Report {
         result.map_err(|error| self.fail(subject, error.message)).ok()
     }
 
-    /// Reports an error, or what was found.
+    /// Reports a successful result as a passed finding with that message, and an error as a failed
+    /// one.
     pub(crate) fn record(&mut self, subject: &str, result: Result<String, ProviderError>) {
         if let Some(message) = self.require(subject, result) {
             self.pass(subject, message);
         }
     }
 
-    /// Reports the permissions that are missing at a scope.
-    pub(crate) fn permissions(&mut self, scope: &str, needed: &[&str], has: impl Fn(&str) -> bool) {
-        let missing: Vec<&str> = needed.iter().copied().filter(|one| !has(one)).collect();
+    /// Reports which of the required permissions are missing on a scope, such as a project.
+    pub(crate) fn permissions(
+        &mut self,
+        scope: &str,
+        required: &[&str],
+        is_granted: impl Fn(&str) -> bool,
+    ) {
+        let missing: Vec<&str> =
+            required.iter().copied().filter(|permission| !is_granted(permission)).collect();
         if missing.is_empty() {
             self.pass("permissions", format!("sufficient on {scope}"))
         } else {
@@ -63,22 +70,25 @@ impl Report {
     /// Reports whether a quota lets the pool reach its maximum with VMs like this one.
     pub(crate) fn quota(&mut self, pool: &PoolCheck, vm: &NewVm, quota: Quota<'_>) {
         let Quota { name, limit, used, per_vm } = quota;
-        let fit = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
+        let vms_that_fit = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
         let shape = &vm.offering.shape;
-        let max = pool.settings.max;
-        let (message, total) = match used {
+        let pool_max = pool.settings.max;
+        let (message, reachable_size) = match used {
             Some(used) => (
-                format!("{name}: {used} of {limit} used, enough for {fit} more {shape}"),
-                fit.saturating_add(pool.machines),
+                format!("{name}: {used} of {limit} used, enough for {vms_that_fit} more {shape}"),
+                vms_that_fit.saturating_add(pool.machines),
             ),
-            None => {
-                (format!("{name}: {limit}, enough for {fit} {shape} if nothing else uses it"), fit)
-            }
+            None => (
+                format!(
+                    "{name}: {limit}, enough for {vms_that_fit} {shape} if nothing else uses it"
+                ),
+                vms_that_fit,
+            ),
         };
-        match total {
+        match reachable_size {
             0 => self.fail("quota", format!("{message}; request an increase")),
-            _ if total < max => {
-                self.warn("quota", format!("{message}; the pool's maximum is {max}"))
+            _ if reachable_size < pool_max => {
+                self.warn("quota", format!("{message}; the pool's maximum is {pool_max}"))
             }
             _ => self.pass("quota", message),
         }
@@ -90,31 +100,33 @@ impl Report {
 pub(crate) struct Quota<'a> {
     pub(crate) name: &'a str,
     pub(crate) limit: f64,
-    /// None: the cloud does not say.
+    /// The amount in use; `None` if the cloud does not report it.
     pub(crate) used: Option<f64>,
+    /// The amount that one VM uses.
     pub(crate) per_vm: f64,
 }
 
+/// Checks the credentials and the pool's shapes, and then runs the driver's own checks.
 pub(crate) async fn run(driver: &dyn Driver, pool: &PoolCheck, report: &mut Report) {
     if report.require("credentials", driver.list(pool.cluster).await).is_none() {
         return;
     }
     report.pass("credentials", format!("can list the VMs of {}", driver.account()));
     let mut vms = samples(pool);
-    for choice in &pool.settings.shapes {
-        let shape = &choice.name;
+    for shape_choice in &pool.settings.shapes {
+        let shape = &shape_choice.name;
         match driver.describe(shape).await {
-            Ok(found) => {
-                let cpus = found.amounts.cpu_milli / 1_000;
-                let gib = found.amounts.memory_bytes >> 30;
-                let gpus = match found.gpus {
+            Ok(resources) => {
+                let cpus = resources.amounts.cpu_milli / 1_000;
+                let memory_gib = resources.amounts.memory_bytes >> 30;
+                let gpus = match resources.gpus {
                     0 => "no GPU".into(),
-                    count => format!("{count} × {}", found.gpu_model),
+                    count => format!("{count} × {}", resources.gpu_model),
                 };
-                report.pass("shape", format!("{shape}: {cpus} CPUs, {gib} GiB, {gpus}"));
+                report.pass("shape", format!("{shape}: {cpus} CPUs, {memory_gib} GiB, {gpus}"));
             }
-            // A provider need not describe a shape that the operator has described.
-            Err(error) if choice.resources.is_some() => report.warn("shape", error.message),
+            // If the operator has specified the shape's resources, the driver need not know them.
+            Err(error) if shape_choice.resources.is_some() => report.warn("shape", error.message),
             Err(error) => {
                 report.fail("shape", error.message);
                 vms.retain(|vm| vm.offering.shape != *shape);

@@ -19,10 +19,10 @@ use yard_common::spec::nearest;
 use yard_core::provision::ProviderError;
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 
-/// Reads a driver's table. Returns none only if a required key is missing.
+/// Reads a driver's table. Returns `None` only if a required key is missing.
 type ReadSettings = fn(&mut Section<'_>) -> Option<Box<dyn DriverSettings>>;
 
-/// The drivers, by the name of their table. A new driver adds one line.
+/// The drivers, by the name of their table. To register a new driver, add a line here.
 const DRIVERS: &[(&str, ReadSettings)] = &[
     ("local", crate::local::read),
     ("command", crate::command::read),
@@ -94,11 +94,12 @@ pub struct Context {
 /// The configuration of a provider service.
 #[derive(Debug)]
 pub struct Config {
-    /// The directory for its identity, and for the machines of `local` and `qemu`.
+    /// The data directory, which holds the service's identity and the machines of `local` and
+    /// `qemu`.
     pub directory: PathBuf,
-    /// Coordinators to try in addition to those that it has learned, as `HOST:PORT`.
+    /// Coordinators to try, as `HOST:PORT`, in addition to those learned from the cluster.
     pub coordinators: Vec<String>,
-    /// The file with the token for the first start.
+    /// The file with the token that authenticates the service at its first start.
     pub token_file: Option<PathBuf>,
     /// The time limit of each driver call, in milliseconds.
     pub call_timeout_ms: u64,
@@ -119,24 +120,27 @@ impl Config {
         config::read(path, |root| Config::build(root, None))
     }
 
-    /// Parses a configuration. `file` is its name in messages.
+    /// Parses a configuration. `file_name` appears in error messages.
     ///
     /// # Errors
-    /// If it has invalid values or unknown keys.
-    pub fn parse(text: &str, file: &str) -> Result<Config, ConfigError> {
-        config::parse(text, file, |root| Config::build(root, None))
+    /// If the text has invalid values or unknown keys.
+    pub fn parse(text: &str, file_name: &str) -> Result<Config, ConfigError> {
+        config::parse(text, file_name, |root| Config::build(root, None))
     }
 
-    /// Every setting of a file with this driver.
+    /// Describes every setting of a configuration with this driver, for generating a template.
     #[must_use]
     pub fn settings(driver: &str) -> Vec<Setting> {
         config::settings(|root| Config::build(root, Some(driver)))
     }
 
-    fn build(root: &mut Section<'_>, assumed: Option<&str>) -> Option<Config> {
-        let names = format!("one of {}", drivers().collect::<Vec<_>>().join(", "));
+    /// `default_driver` is used if the file names no driver.
+    fn build(root: &mut Section<'_>, default_driver: Option<&str>) -> Option<Config> {
+        let expected_drivers = format!("one of {}", drivers().collect::<Vec<_>>().join(", "));
         root.about("How machines are created");
-        let name = root.required::<String>("driver", &names).or(assumed.map(String::from));
+        let name = root
+            .required::<String>("driver", &expected_drivers)
+            .or(default_driver.map(String::from));
         root.about("Data directory, for the service's identity and for local machines");
         let directory = root.path("directory", Path::new(DIRECTORY));
         if !directory.is_absolute() {
@@ -149,18 +153,19 @@ impl Config {
         let token_file = root.optional("token_file", "a path");
         root.about("Time limit of each driver call");
         let call_timeout_ms = root.duration_ms("call_timeout_ms", CALL_TIMEOUT_MS, 100..=600_000);
-        let found = DRIVERS.iter().find(|(known, _)| Some(*known) == name.as_deref());
-        let Some(&(driver, read)) = found else {
-            // One of these tables is probably right.
+        let registered_driver =
+            DRIVERS.iter().find(|(driver_name, _)| Some(*driver_name) == name.as_deref());
+        let Some(&(driver, read_settings)) = registered_driver else {
+            // These tables are not reported as unknown: one of them is probably the intended one.
             drivers().chain(["first_boot"]).for_each(|table| root.skip(table));
             let name = name?;
-            let fix = format!("write {}", nearest(&name, drivers()).unwrap_or(&names));
+            let fix = format!("write {}", nearest(&name, drivers()).unwrap_or(&expected_drivers));
             root.refuse("driver", &name, "there is no such driver", &fix);
             return None;
         };
         // The tables of other drivers are refused as unknown: they would have no effect.
-        let settings = root.section(driver, read);
-        let first_boot = if settings.as_ref().is_none_or(|it| it.uses_first_boot()) {
+        let settings = root.section(driver, read_settings);
+        let first_boot = if settings.as_ref().is_none_or(|settings| settings.uses_first_boot()) {
             root.section("first_boot", first_boot::Settings::read)
         } else {
             first_boot::Settings::default()

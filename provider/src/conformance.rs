@@ -1,6 +1,7 @@
 //! `yard provider test`: checks a driver against the provider contract, with one real VM.
 //!
-//! The VM belongs to a random cluster id, so it joins nothing and no cluster's VM is touched.
+//! The VM is tagged with a random cluster id, so it joins no cluster, and the test touches no VM of
+//! a real cluster.
 
 use crate::config::{Config, Context};
 use crate::driver::{Driver, NewVm, VmKey, VmState};
@@ -15,36 +16,38 @@ use yard_common::spec::nearest;
 use yard_core::provision::{Bootstrap, Capacity, ErrorKind, Offering, ProviderError, machine_name};
 use zeroize::Zeroizing;
 
+/// The first delay between two tries of a step. It doubles after each try.
 const POLL_FIRST: Duration = Duration::from_millis(50);
-/// Azure allows one request per VM in this time.
+/// The longest delay between two tries. Azure allows one request per VM in this time.
 const POLL_MAX: Duration = Duration::from_secs(5);
 /// The pool of the VM, unless the options name one.
 const POOL: &str = "yard-test";
-/// What the first-boot data prints on the console.
+/// The text that the first-boot data prints on the console, to prove that the VM has booted.
 const MARKER: &str = "yard provider test";
-/// How much of the console's end an error quotes.
+/// How much of the end of the console output an error quotes.
 const QUOTE_BYTES_MAX: usize = 300;
 
-/// The VM to test with.
+/// Which VM the test creates, and how it checks that VM.
 #[derive(Debug)]
 pub struct Options {
-    /// The pool whose settings in the configuration apply; none: the driver's defaults.
+    /// The pool whose settings in the configuration apply; `None` for the driver's defaults.
     pub pool: Option<String>,
-    /// Its machine type.
+    /// The VM's machine type.
     pub shape: String,
-    /// Its zone; none: the default zone.
+    /// The VM's zone; `None` for the default zone.
     pub zone: Option<String>,
-    /// Its image; none: that of the configuration.
+    /// The VM's image; `None` for the image in the configuration.
     pub image: Option<String>,
-    /// Whether it is a spot VM.
+    /// Whether to create a spot VM.
     pub spot: bool,
-    /// Whether the VM must show that it has booted.
+    /// Whether to check that the VM boots and runs its first-boot data.
     pub checks_boot: bool,
     /// How long each step may take.
     pub timeout: Duration,
 }
 
-/// Checks that a pool's name selects settings, so that a typo does not test the defaults.
+/// Checks that the configuration has settings for the pool, so that a typo does not silently test
+/// the defaults.
 ///
 /// # Errors
 /// If the driver has no table for the pool; the message names the fix.
@@ -53,14 +56,14 @@ pub fn check_pool(config: &Config, pool: &str) -> Result<(), String> {
     if pool == POOL || tables.contains(&pool) {
         return Ok(());
     }
-    let others = match nearest(pool, tables.iter().copied()) {
-        Some(nearest) => format!("write --pool {nearest}, or "),
+    let alternatives = match nearest(pool, tables.iter().copied()) {
+        Some(nearest_table) => format!("write --pool {nearest_table}, or "),
         None if tables.is_empty() => String::new(),
         None => format!("name one of {}, or ", tables.join(", ")),
     };
     Err(format!(
         "--pool {pool} has no effect: the configuration has no table [{}.pools.{pool}]; \
-         {others}omit --pool to test the default settings",
+         {alternatives}omit --pool to test the default settings",
         config.driver
     ))
 }
@@ -68,21 +71,24 @@ pub fn check_pool(config: &Config, pool: &str) -> Result<(), String> {
 /// One run of the test.
 pub struct Test {
     driver: Arc<dyn Driver>,
-    /// A second instance, which shares no memory with the first.
+    /// A second instance of the driver. It shares no memory with the first, so it imitates a
+    /// restart of the service.
     restarted: Arc<dyn Driver>,
     vm: NewVm,
     timeout: Duration,
+    /// How long the driver may take to show a new VM.
     visibility: Duration,
     progress: fn(&str),
     checks_boot: bool,
-    /// The "coordinator" of a machine on this host. It never answers.
+    /// A fake coordinator that never responds. The agent of a `local` machine connects to it, which
+    /// proves that the machine has booted.
     listener: TcpListener,
-    /// That machine's connection. Its agent would exit if it were closed.
+    /// The connection of that agent. It is kept open, because the agent would otherwise exit.
     agent: OnceLock<TcpStream>,
 }
 
 impl Test {
-    /// Opens the driver. `progress` receives a line for each step.
+    /// Opens the driver. `print_progress` receives a line for each step.
     ///
     /// # Errors
     /// If the driver's prerequisites are missing.
@@ -90,12 +96,12 @@ impl Test {
         config: &Config,
         context: &Context,
         options: Options,
-        progress: fn(&str),
+        print_progress: fn(&str),
     ) -> Result<Test, ProviderError> {
-        let no_socket = |error| invalid(format!("cannot listen on loopback: {error}"));
-        let listener = TcpListener::bind("127.0.0.1:0").map_err(no_socket)?;
-        listener.set_nonblocking(true).map_err(no_socket)?;
-        let servers = vec![listener.local_addr().map_err(no_socket)?.to_string().into()];
+        let listen_error = |error| invalid(format!("cannot listen on loopback: {error}"));
+        let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
+        listener.set_nonblocking(true).map_err(listen_error)?;
+        let servers = vec![listener.local_addr().map_err(listen_error)?.to_string().into()];
         let name = machine_name("yard-test", rand::random());
         let zone = options.zone.map(Into::into);
         let vm = NewVm {
@@ -120,7 +126,7 @@ impl Test {
             vm,
             timeout: options.timeout,
             visibility: Duration::from_millis(config.settings.polling().visibility_ms),
-            progress,
+            progress: print_progress,
             checks_boot: options.checks_boot,
             listener,
             agent: OnceLock::new(),
@@ -133,10 +139,10 @@ impl Test {
         &self.vm.key.name
     }
 
-    /// The steps that create nothing.
+    /// Runs the steps that create nothing.
     ///
     /// # Errors
-    /// The first step that fails.
+    /// The error of the first step that fails.
     pub async fn prepare(&self) -> Result<(), ProviderError> {
         let driver = &self.driver;
         let key = &self.vm.key;
@@ -159,10 +165,11 @@ impl Test {
         .await
     }
 
-    /// The steps with the VM. [`Test::finish`] must follow, even after an error.
+    /// Runs the steps that create and use the VM. [`ConformanceTest::delete_vm`] must follow, even
+    /// after an error.
     ///
     /// # Errors
-    /// The first step that fails.
+    /// The error of the first step that fails.
     pub async fn run(&self) -> Result<(), ProviderError> {
         let driver = &self.driver;
         let key = &self.vm.key;
@@ -195,7 +202,8 @@ impl Test {
         self.step("its boot log can be read", async || driver.boot_log(key).await.map(drop)).await
     }
 
-    /// Deletes the VM. If it `may_be_invisible`, because [`Test::run`] did not finish, its absence
+    /// Deletes the VM, and checks that it is gone. Set `may_be_invisible` if
+    /// [`ConformanceTest::run`] did not finish: the cloud may not show the VM yet, so its absence
     /// counts only after the driver's visibility delay.
     ///
     /// # Errors
@@ -203,23 +211,24 @@ impl Test {
     pub async fn finish(&self, may_be_invisible: bool) -> Result<(), ProviderError> {
         let driver = &self.restarted;
         let key = &self.vm.key;
-        let visible = Instant::now() + self.visibility * u32::from(may_be_invisible);
+        let visible_at = Instant::now() + self.visibility * u32::from(may_be_invisible);
         self.step("delete it", async || driver.delete(key).await).await?;
         self.step("it is gone", async || {
             let state = driver.get(key).await?;
             if exists(&state) && state != VmState::Deleting {
                 driver.delete(key).await?;
             }
-            eventually(!exists(&state) && Instant::now() >= visible, &state)
+            eventually(!exists(&state) && Instant::now() >= visible_at, &state)
         })
         .await?;
         self.step("delete can be repeated", async || self.driver.delete(key).await).await?;
         self.step("it is no longer listed", async || self.listed(&[]).await).await
     }
 
+    /// Checks that the VM is neither found nor listed, and that deleting it succeeds.
     async fn absent(&self, key: &VmKey) -> Result<(), ProviderError> {
-        let found = (self.driver.get(key).await?, self.driver.list(key.cluster).await?);
-        must(found == (VmState::NotFound, Vec::new()), &found)?;
+        let state_and_list = (self.driver.get(key).await?, self.driver.list(key.cluster).await?);
+        must(state_and_list == (VmState::NotFound, Vec::new()), &state_and_list)?;
         self.driver.delete(key).await
     }
 
@@ -233,10 +242,11 @@ impl Test {
         }
     }
 
-    /// A cloud reports a VM as running long before it boots, and even if it never does.
+    /// Checks that the VM has booted. Its state does not show that: a cloud reports a VM as running
+    /// long before it boots, and even if it never does.
     async fn booted(&self) -> Result<(), ProviderError> {
         self.running().await?;
-        // A machine without cloud-init ignores the data, and starts an agent instead.
+        // A `local` machine has no cloud-init and prints no marker, but its agent connects.
         if let Ok((stream, _)) = self.listener.accept() {
             self.agent.get_or_init(|| stream);
             return Ok(());
@@ -245,50 +255,53 @@ impl Test {
         if console.contains(MARKER) {
             return Ok(());
         }
-        let found = match text::tail(console.trim(), QUOTE_BYTES_MAX) {
+        let console_summary = match text::tail(console.trim(), QUOTE_BYTES_MAX) {
             "" => "is empty".into(),
-            end => format!("ends with {end:?}"),
+            console_tail => format!("ends with {console_tail:?}"),
         };
         Err(transient(format!(
-            "the VM has not printed \"{MARKER}\", and its console {found}; check that the image \
-             has cloud-init and a serial console, or pass --no-boot-check"
+            "the VM has not printed \"{MARKER}\", and its console {console_summary}; check \
+             that the image has cloud-init and a serial console, or pass --no-boot-check"
         )))
     }
 
-    async fn listed(&self, expected: &[&str]) -> Result<(), ProviderError> {
-        let listed = self.driver.list(self.vm.key.cluster).await?;
+    /// Checks that exactly the `expected_names` are listed. A duplicate VM fails immediately.
+    async fn listed(&self, expected_names: &[&str]) -> Result<(), ProviderError> {
+        let listed_vms = self.driver.list(self.vm.key.cluster).await?;
         let names: Vec<&str> =
-            listed.iter().filter(|vm| exists(&vm.state)).map(|vm| &*vm.name).collect();
+            listed_vms.iter().filter(|vm| exists(&vm.state)).map(|vm| &*vm.name).collect();
         must(names.len() <= 1, &names)?;
-        eventually(names == expected, &names)
+        eventually(names == expected_names, &names)
     }
 
-    /// Repeats a step while it fails with an error that the service would retry.
+    /// Runs a step and prints its outcome. Until the step's timeout, retries it after errors that
+    /// the service would retry.
     async fn step(
         &self,
         name: &str,
-        run: impl AsyncFn() -> Result<(), ProviderError>,
+        try_step: impl AsyncFn() -> Result<(), ProviderError>,
     ) -> Result<(), ProviderError> {
-        let mut pause = POLL_FIRST;
-        let mut last = Box::from("no answer");
-        let repeated = async {
+        let mut poll_interval = POLL_FIRST;
+        let mut last_error = Box::from("no answer");
+        let retry_loop = async {
             loop {
-                match run().await {
+                match try_step().await {
                     Err(ProviderError {
                         kind: ErrorKind::Transient | ErrorKind::Throttled,
                         message,
-                    }) => last = message,
+                    }) => last_error = message,
                     result => return result,
                 }
-                sleep(pause).await;
-                if pause < POLL_MAX && pause * 2 >= POLL_MAX {
-                    (self.progress)(&format!("waiting  {name}: {last}"));
+                sleep(poll_interval).await;
+                // Print this once, when the interval reaches its maximum.
+                if poll_interval < POLL_MAX && poll_interval * 2 >= POLL_MAX {
+                    (self.progress)(&format!("waiting  {name}: {last_error}"));
                 }
-                pause = POLL_MAX.min(pause * 2);
+                poll_interval = POLL_MAX.min(poll_interval * 2);
             }
         };
-        let result = timeout(self.timeout, repeated).await;
-        let result = result.unwrap_or_else(|_| Err(invalid(format!("timed out: {last}"))));
+        let result = timeout(self.timeout, retry_loop).await;
+        let result = result.unwrap_or_else(|_| Err(invalid(format!("timed out: {last_error}"))));
         (self.progress)(&format!("{:8} {name}", if result.is_ok() { "ok" } else { "FAILED" }));
         result
     }
@@ -298,10 +311,12 @@ fn exists(state: &VmState) -> bool {
     !matches!(state, VmState::NotFound | VmState::Terminated { .. })
 }
 
-fn must(holds: bool, found: &dyn std::fmt::Debug) -> Result<(), ProviderError> {
-    if holds { Ok(()) } else { Err(invalid(format!("the driver answered {found:?}"))) }
+/// Fails the step unless `is_satisfied`. The error quotes the driver's `response`.
+fn must(is_satisfied: bool, response: &dyn std::fmt::Debug) -> Result<(), ProviderError> {
+    if is_satisfied { Ok(()) } else { Err(invalid(format!("the driver answered {response:?}"))) }
 }
 
-fn eventually(holds: bool, found: &dyn std::fmt::Debug) -> Result<(), ProviderError> {
-    must(holds, found).map_err(|error| transient(error.message))
+/// Like [`require`], but its error is transient, so the step is retried.
+fn eventually(is_satisfied: bool, response: &dyn std::fmt::Debug) -> Result<(), ProviderError> {
+    must(is_satisfied, response).map_err(|error| transient(error.message))
 }

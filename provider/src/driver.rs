@@ -16,34 +16,34 @@ pub struct VmKey {
     pub cluster: ClusterId,
     /// The VM's name: a DNS label.
     pub name: Box<str>,
-    /// Its zone; none: the default zone.
+    /// The VM's zone; `None` for the default zone.
     pub zone: Option<Box<str>>,
 }
 
 /// The arguments of a create call. They are equal each time that the call is repeated.
 #[derive(Clone)]
 pub struct NewVm {
-    /// The VM.
+    /// The VM's cluster, name and zone.
     pub key: VmKey,
-    /// The name of its pool.
+    /// The name of the VM's pool.
     pub pool: Box<str>,
-    /// Its shape and zone.
+    /// The VM's shape and zone.
     pub offering: Offering,
-    /// How it is bought.
+    /// The capacity type: reserved, dedicated (on demand) or spot.
     pub capacity: Capacity,
-    /// Its image, and how it finds the cluster.
+    /// The VM's image, and the information that it needs to join the cluster.
     pub bootstrap: Bootstrap,
-    /// Its join token.
+    /// The VM's join token.
     pub token: Zeroizing<String>,
-    /// Its first-boot data in cloud-init's format, which contains the token.
+    /// The first-boot data in cloud-init's format, which contains the token.
     pub user_data: Zeroizing<String>,
 }
 
-/// A source of VMs.
+/// Creates, inspects and deletes the VMs of one cloud account or host.
 #[tonic::async_trait]
 pub trait Driver: Send + Sync {
-    /// Identifies the set of VMs that this driver can see. Instances with equal accounts can
-    /// replace each other.
+    /// Identifies the set of VMs that this driver can see. Service instances with equal accounts
+    /// can replace each other.
     fn account(&self) -> String;
 
     /// The resources of a shape.
@@ -67,8 +67,8 @@ pub trait Driver: Send + Sync {
     /// The end of a VM's console output.
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError>;
 
-    /// Reports what would keep it from creating VMs like these, one for each offering of the pool
-    /// and at least one. It creates nothing.
+    /// Reports problems that would prevent the creation of the pool's VMs, and creates nothing.
+    /// `vms` has a sample for each of the pool's offerings, and is never empty.
     async fn check(&self, _pool: &PoolCheck, _vms: &[NewVm], report: &mut Report) {
         report.warn("settings", "this driver cannot check images, networks or quotas in advance");
     }

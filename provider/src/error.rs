@@ -16,12 +16,12 @@ pub fn transient(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ErrorKind::Transient, message: message.into() }
 }
 
-/// The lack of capacity for another machine.
+/// An error that means that there is no capacity for another machine.
 pub fn capacity(message: impl Into<Box<str>>) -> ProviderError {
     ProviderError { kind: ErrorKind::Capacity, message: message.into() }
 }
 
-/// A failed operation on a file: `cannot VERB PATH: CAUSE`.
+/// The error of a failed file operation: `cannot ACTION PATH: CAUSE`.
 #[must_use]
 pub fn file_error(action: &str, path: &Path, error: &io::Error) -> ProviderError {
     let message = format!("cannot {action} {}: {error}", path.display());

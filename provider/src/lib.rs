@@ -1,12 +1,13 @@
 //! `yard provider`: the service that creates and deletes the VMs of managed pools.
 //!
-//! - `runner`: makes the calls that the reconciler plans; `text`: cleans their results
+//! - `runner`: makes the calls that the reconciler plans; `text`: redacts and truncates their
+//!   results
 //! - `driver`: the provider contract; `error`: constructors of its errors
 //! - `config`: the configuration file, and the list of drivers
 //! - `first_boot`: the cloud-init data that turns a stock image into a node
 //! - `local`, `qemu`, `command`: the drivers for agent processes, VMs on this host, and the
 //!   operator's program
-//! - `azure`, `aws`, `gcp`: the drivers of the public clouds; `cloud`: what they share
+//! - `azure`, `aws`, `gcp`: the drivers of the public clouds; `cloud`: their shared code
 //! - `check`: `yard pool check`; `conformance`: `yard provider test`
 //! - `shape`, `host`: shapes and directories of machines that are processes of this host
 #![forbid(unsafe_code)]

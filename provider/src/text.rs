@@ -1,21 +1,21 @@
-//! Text from drivers and VMs: without tokens, and within the limits of the cluster's state.
+//! Redacts tokens from the text of drivers and VMs, and truncates it to fit the cluster's state.
 
-/// What follows these prefixes is the id, the secret and the fingerprint of a token.
+/// A token is one of these prefixes, followed by its id, secret and fingerprint in hexadecimal.
 const TOKEN_PREFIXES: [&str; 4] = ["yard-join-", "yard-login-", "yard-member-", "yard-renew-"];
 /// A shorter run of hexadecimal digits after such a prefix is part of an ordinary name.
 const TOKEN_DIGITS_MIN: usize = 16;
 
-/// Removes all tokens. They are found by their format, since a restarted service does not know the
-/// token of a machine that was created earlier.
+/// Replaces the digits of all tokens with `***`. Tokens are recognized by their format, since a
+/// restarted service does not know the token of a machine that was created earlier.
 pub(crate) fn redact(text: &str) -> String {
     TOKEN_PREFIXES.iter().fold(text.to_string(), |text, prefix| {
         let mut parts = text.split(prefix);
         let mut redacted = parts.next().unwrap_or_default().to_string();
         for part in parts {
-            let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '.');
+            let after_digits = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '.');
             redacted.push_str(prefix);
-            if part.len() - rest.len() >= TOKEN_DIGITS_MIN {
-                redacted.extend(["***", rest])
+            if part.len() - after_digits.len() >= TOKEN_DIGITS_MIN {
+                redacted.extend(["***", after_digits])
             } else {
                 redacted.push_str(part)
             }

@@ -3,9 +3,9 @@
 //! - `settings`: the operator's additions
 //! - `join.py`: the program that runs in the VM
 //!
-//! Everything happens in `bootcmd`, which cloud-init runs in every boot. Its other modules run once
-//! per VM even if a reboot interrupts them. The command only writes files to `/run` and starts a
-//! service, so it does not hold up the boot.
+//! All work starts from `bootcmd`, which cloud-init runs at every boot. Its other modules run only
+//! once per VM, even if a reboot interrupts them. The `bootcmd` only writes files to `/run` and
+//! starts a service, so it does not delay the boot.
 
 mod settings;
 #[cfg(test)]
@@ -20,14 +20,17 @@ use yard_core::provision::{Bootstrap, ProviderError};
 use yard_runtime::digest::hex;
 use zeroize::Zeroizing;
 
-/// Size of first-boot data: EC2 accepts no more. Larger data is refused.
+/// The size limit of first-boot data, which is that of EC2. Larger data is refused.
 pub const USER_DATA_BYTES_MAX: usize = 16_384;
 
 const SCRIPT: &str = include_str!("join.py");
 
+/// Shell commands that start the join script as a systemd service.
+///
 /// The service waits for cloud-init, so that the image's own provisioning precedes the pool's
-/// setup. Exit code 78 means that a retry cannot help. Before version 25.2, cloud-init leaves
-/// Google's user data unredacted in `instance-data.json`, which every user can read.
+/// setup. Exit code 78 means that a retry cannot help. The `chmod` protects the join token: before
+/// version 25.2, cloud-init leaves Google's user data unredacted in `instance-data.json`, which
+/// every user can read.
 const START: &str = "\
 chmod -f 600 /run/cloud-init/instance-data.json
 python=$(command -v python3 || echo /usr/libexec/platform-python)
@@ -57,17 +60,18 @@ pub fn user_data(
     bootstrap: &Bootstrap,
     settings: &Settings,
 ) -> Result<Zeroizing<String>, ProviderError> {
-    let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if name.is_empty() || !name.bytes().all(is_valid) {
+    let is_label_byte =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if name.is_empty() || !name.bytes().all(is_label_byte) {
         return Err(invalid(format!("the machine name {name:?} is not a DNS label")));
     }
-    let values = values(name, token, bootstrap, settings);
+    let settings_json = values(name, token, bootstrap, settings);
     // Here-documents keep the token out of every argument list.
     let command = Zeroizing::new(format!(
         "mkdir -p -m 700 /run/yard-first-boot\n\
          cat >/run/yard-first-boot/settings.json <<'END'\n{}\nEND\n\
          cat >/run/yard-first-boot/join.py <<'END'\n{}END\n{START}",
-        values.as_str(),
+        settings_json.as_str(),
         compact_script()
     ));
     let mut text = Zeroizing::new(String::with_capacity(USER_DATA_BYTES_MAX));
@@ -97,9 +101,9 @@ fn compact_script() -> String {
     for line in SCRIPT.lines() {
         let code = line.trim_start();
         if !code.starts_with('#') {
-            let level = (line.len() - code.len()) / 4;
+            let indent_level = (line.len() - code.len()) / 4;
             // Writing to a string cannot fail.
-            let _ = writeln!(compact, "{}{code}", " ".repeat(level));
+            let _ = writeln!(compact, "{}{code}", " ".repeat(indent_level));
         }
     }
     compact
@@ -112,13 +116,13 @@ fn values(
     bootstrap: &Bootstrap,
     settings: &Settings,
 ) -> Zeroizing<String> {
-    // The public part of the token authorizes the download.
-    let public = token.split_once('.').map_or("", |(public, _)| public);
-    let token_id = public.trim_start_matches("yard-join-");
+    // A token's public part, before the first dot, authorizes the download of `yard`.
+    let public_part = token.split_once('.').map_or("", |(public_part, _)| public_part);
+    let token_id = public_part.trim_start_matches("yard-join-");
     let programs = settings.programs.iter().map(|(architecture, program)| {
         (architecture.clone(), json!({"url": program.url, "sha256": program.sha256}))
     });
-    let values = json!({
+    let script_settings = json!({
         "name": name,
         "token": token,
         "servers": bootstrap.servers,
@@ -130,10 +134,10 @@ fn values(
         "cloud": settings.cloud,
     });
     let mut ascii = Zeroizing::new(String::new());
-    for unit in Zeroizing::new(values.to_string()).encode_utf16() {
-        match u8::try_from(unit) {
+    for code_unit in Zeroizing::new(script_settings.to_string()).encode_utf16() {
+        match u8::try_from(code_unit) {
             Ok(byte @ b' '..=b'~') => ascii.push(char::from(byte)),
-            _ => ascii.push_str(&format!("\\u{unit:04x}")),
+            _ => ascii.push_str(&format!("\\u{code_unit:04x}")),
         }
     }
     ascii

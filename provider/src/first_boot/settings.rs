@@ -1,38 +1,38 @@
-//! The section `[first_boot]` of a provider's configuration.
+//! The table `[first_boot]` of a provider's configuration.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use yard_runtime::config::Section;
 
-/// The architectures that can have their own program, as `uname -m` prints them.
+/// The architectures that can have their own build of `yard`, as `uname -m` prints them.
 const ARCHITECTURES: [&str; 5] = ["x86_64", "aarch64", "ppc64le", "riscv64", "s390x"];
-/// Length of `agent_toml`; a longer one is refused.
+/// The size limit of `agent_toml`.
 pub(super) const AGENT_TOML_BYTES_MAX: usize = 2_048;
-/// Length of a program's URL; a longer one is refused.
+/// The length limit of a program's URL.
 const URL_BYTES_MAX: usize = 1_024;
 
 /// The operator's additions to the first-boot data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Programs to use instead of the coordinators' own, by architecture.
+    /// Builds of `yard` that VMs download instead of the coordinators' own, by architecture.
     pub programs: BTreeMap<String, Program>,
     /// Text for each node's `agent.toml`.
     pub agent_toml: String,
-    /// The agent's setting `cloud`, unless its `agent.toml` has one.
+    /// The default for the agent's setting `cloud`: the cloud whose notices the agent watches.
     pub cloud: Option<&'static str>,
 }
 
-/// A build of `yard` outside the cluster.
+/// A build of `yard` that is downloaded from outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
-    /// Its HTTP or HTTPS URL.
+    /// The HTTP or HTTPS URL of the file.
     pub url: String,
-    /// Its SHA-256, in lowercase hexadecimal.
+    /// The SHA-256 of the file, in lowercase hexadecimal.
     pub sha256: String,
 }
 
 impl Settings {
-    /// Reads the section. Problems are reported through `section`.
+    /// Reads the table. Problems are reported through `section`.
     pub fn read(section: &mut Section<'_>) -> Settings {
         section.about("Text for the agent.toml of each VM, such as labels or the cloud's name");
         let agent_toml = section.optional::<AgentToml>("agent_toml", "the text of a TOML file");
@@ -43,11 +43,13 @@ impl Settings {
                 let fix = format!("name the table after one of {}", ARCHITECTURES.join(", "));
                 table.refuse("url", architecture, "unknown architecture", &fix);
             }
-            Some((architecture.to_string(), Program { url: url?.0, sha256: sha256?.0 }))
+            let Url(url) = url?;
+            let Digest(sha256) = sha256?;
+            Some((architecture.to_string(), Program { url, sha256 }))
         });
         Settings {
             programs: programs.into_iter().flatten().collect(),
-            agent_toml: agent_toml.map(|text| text.0).unwrap_or_default(),
+            agent_toml: agent_toml.map(|AgentToml(text)| text).unwrap_or_default(),
             cloud: None,
         }
     }
@@ -76,8 +78,8 @@ impl FromStr for Url {
 
     fn from_str(text: &str) -> Result<Url, String> {
         let is_http = ["https://", "http://"].iter().any(|scheme| text.starts_with(scheme));
-        let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic());
-        if is_http && is_plain && text.len() <= URL_BYTES_MAX {
+        let is_printable_ascii = text.bytes().all(|byte| byte.is_ascii_graphic());
+        if is_http && is_printable_ascii && text.len() <= URL_BYTES_MAX {
             Ok(Url(text.into()))
         } else {
             Err(format!("expected an HTTP or HTTPS URL of at most {URL_BYTES_MAX} bytes"))

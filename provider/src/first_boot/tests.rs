@@ -1,4 +1,5 @@
-//! The script runs with a temporary directory as its root, a fake `yard` and a fake `systemctl`.
+//! Tests of the first-boot data. The join script runs with a temporary directory as its root, a
+//! fake `yard` and a fake `systemctl`.
 
 use super::settings::AGENT_TOML_BYTES_MAX;
 use super::*;
@@ -13,7 +14,9 @@ use yard_runtime::config;
 use yard_runtime::digest::Sha256;
 
 const TOKEN: &str = "yard-join-public.secret.fingerprint";
-/// Records its arguments and its stdin.
+/// The join script's exit code when a retry cannot help.
+const EXIT_NO_RETRY: i32 = 78;
+/// A fake program that appends its name, arguments and stdin to the file `$CALLS`.
 const RECORDER: &str = "#!/bin/sh\necho \"${0##*/} $* <$(cat)\" >>\"$CALLS\"\n";
 
 fn bootstrap() -> Bootstrap {
@@ -27,11 +30,12 @@ fn settings(text: &str) -> Result<Settings, config::ConfigError> {
     config::read(file.path(), |root| Some(Settings::read(root)))
 }
 
-/// The file system of a VM.
+/// A fake VM: a temporary directory that serves as its root file system.
 struct Guest(TempDir);
 
 impl Guest {
-    /// A VM that expects `program`, and receives one of `responses` for each request.
+    /// A VM that expects to download `program`. Its server returns each of `responses` in turn, and
+    /// then exits.
     fn new(program: &[u8], responses: &[&[u8]]) -> Guest {
         Guest::with_agent_toml(program, responses, "labels = [\"site=Köln\"]\n")
     }
@@ -42,8 +46,8 @@ impl Guest {
         let responses: Vec<Vec<u8>> = responses.iter().map(|body| body.to_vec()).collect();
         std::thread::spawn(move || {
             for (body, mut stream) in responses.iter().zip(listener.incoming().flatten()) {
-                let head = BufReader::new(&stream).lines().map(Result::unwrap);
-                head.take_while(|line| !line.is_empty()).for_each(drop);
+                let request_headers = BufReader::new(&stream).lines().map(Result::unwrap);
+                request_headers.take_while(|line| !line.is_empty()).for_each(drop);
                 stream.write_all(&[b"HTTP/1.0 200 OK\r\n\r\n", &body[..]].concat()).unwrap();
             }
         });
@@ -53,11 +57,11 @@ impl Guest {
         let programs = [(std::env::consts::ARCH.to_string(), program)].into();
         let settings = Settings { cloud: None, programs, agent_toml: agent_toml.into() };
         let guest = Guest(tempfile::tempdir().unwrap());
-        let values = values("gpu-a", TOKEN, &bootstrap(), &settings);
-        guest.write("run/yard-first-boot/settings.json", &values);
-        let hints = json!({"yard_address": "198.18.0.9", "yard_hypervisor": "127.0.0.2"});
-        let instance = json!({"ds": {"meta_data": hints}}).to_string();
-        guest.write("run/cloud-init/instance-data.json", &instance);
+        let settings_json = values("gpu-a", TOKEN, &bootstrap(), &settings);
+        guest.write("run/yard-first-boot/settings.json", &settings_json);
+        let meta_data = json!({"yard_address": "198.18.0.9", "yard_hypervisor": "127.0.0.2"});
+        let instance_data = json!({"ds": {"meta_data": meta_data}}).to_string();
+        guest.write("run/cloud-init/instance-data.json", &instance_data);
         guest.write("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 gpu-a\n");
         guest.write("join.py", &compact_script());
         guest.write("bin/systemctl", RECORDER);
@@ -85,7 +89,7 @@ impl Guest {
         fs::metadata(self.path(path)).unwrap().permissions().mode() & 0o777
     }
 
-    /// The script's exit code and console output.
+    /// Runs the join script, and returns its exit code and console output.
     fn boot(&self) -> (Option<i32>, String) {
         let mut command = Command::new("timeout");
         command.args(["60", "python3", "-I"]).arg(self.path("join.py")).arg(self.0.path()).arg("0");
@@ -98,96 +102,106 @@ impl Guest {
 
 #[test]
 fn the_largest_settings_fit_and_stay_text() {
-    let servers = (1..=5).map(|n| format!("coordinator-{n}.internal.example.org:7100").into());
+    let servers =
+        (1..=5).map(|number| format!("coordinator-{number}.internal.example.org:7100").into());
     let bootstrap = Bootstrap { servers: servers.collect(), ..bootstrap() };
-    let hostile = "\nEND\n$(reboot) \u{2028} `x` '\n";
-    let agent_toml = format!("{hostile}{}", "#".repeat(AGENT_TOML_BYTES_MAX - hostile.len()));
+    let injection = "\nEND\n$(reboot) \u{2028} `x` '\n";
+    let agent_toml = format!("{injection}{}", "#".repeat(AGENT_TOML_BYTES_MAX - injection.len()));
     let settings = Settings { agent_toml, ..Settings::default() };
     let data = user_data("gpu-a", TOKEN, &bootstrap, &settings).unwrap();
     assert_eq!(data, user_data("gpu-a", TOKEN, &bootstrap, &settings).unwrap());
     assert!(data.starts_with("#cloud-config\n") && data.is_ascii());
+    // Only the three here-documents end: the `END` in `agent_toml` is escaped.
     assert_eq!(data.lines().filter(|line| *line == " END").count(), 3);
     let line = data.lines().find(|line| line.contains(TOKEN)).unwrap();
-    let values: serde_json::Value = serde_json::from_str(line).unwrap();
-    assert_eq!(values["agent_toml"], settings.agent_toml);
-    assert_eq!(values["path"], "/boot/gpu-a/public/yard");
+    let script_settings: serde_json::Value = serde_json::from_str(line).unwrap();
+    assert_eq!(script_settings["agent_toml"], settings.agent_toml);
+    assert_eq!(script_settings["path"], "/boot/gpu-a/public/yard");
 
-    let long = Settings { agent_toml: "#".repeat(USER_DATA_BYTES_MAX), ..settings.clone() };
-    let error = user_data("gpu-a", TOKEN, &bootstrap, &long).unwrap_err();
+    let oversized = Settings { agent_toml: "#".repeat(USER_DATA_BYTES_MAX), ..settings.clone() };
+    let error = user_data("gpu-a", TOKEN, &bootstrap, &oversized).unwrap_err();
     assert!(error.message.contains("the limit is 16384"), "{error:?}");
     assert!(user_data("a\"\nruncmd: x", TOKEN, &bootstrap, &settings).is_err());
 }
 
 #[test]
 fn invalid_settings_are_refused() {
-    let program = |architecture: &str, url: &str, digits: usize| {
-        format!("[programs.{architecture}]\nurl = {url:?}\nsha256 = {:?}", "A".repeat(digits))
+    let program_table = |architecture: &str, url: &str, digest_len: usize| {
+        format!("[programs.{architecture}]\nurl = {url:?}\nsha256 = {:?}", "A".repeat(digest_len))
     };
-    let good = settings(&program("aarch64", "https://a/yard", 64)).unwrap();
-    assert_eq!(good.programs["aarch64"].sha256, "a".repeat(64));
-    for bad in [
-        program("arm64", "https://a/yard", 64),
-        program("aarch64", "file:///yard", 64),
-        program("aarch64", "https://a/yard", 63),
+    let valid_settings = settings(&program_table("aarch64", "https://a/yard", 64)).unwrap();
+    assert_eq!(valid_settings.programs["aarch64"].sha256, "a".repeat(64));
+    for invalid_text in [
+        program_table("arm64", "https://a/yard", 64),
+        program_table("aarch64", "file:///yard", 64),
+        program_table("aarch64", "https://a/yard", 63),
         "agent_toml = \"cloud = ec2\"".into(),
         format!("agent_toml = {:?}", "#".repeat(AGENT_TOML_BYTES_MAX + 1)),
     ] {
-        assert!(settings(&bad).is_err(), "{bad}");
+        assert!(settings(&invalid_text).is_err(), "{invalid_text}");
     }
 }
 
 #[test]
 fn a_vm_runs_only_the_right_program_and_joins_once() {
-    let forged = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
-    let guest = Guest::new(RECORDER.as_bytes(), &[forged, RECORDER.as_bytes()]);
+    let forged_program = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
+    let guest = Guest::new(RECORDER.as_bytes(), &[forged_program, RECORDER.as_bytes()]);
     let (code, console) = guest.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("wrong digest") && console.contains("agent: 2 WARN"), "{console}");
     assert!(!["secret", "hidden", "noise"].iter().any(|word| console.contains(word)), "{console}");
-    let start = "systemctl start --no-block yard-agent <\n";
-    let join = format!("yard agent join 127.0.0.2:7100 - --name gpu-a --patience 15s <{TOKEN}\n");
-    let calls = format!("yard --version <\nyard agent install <\n{join}{start}");
+    let start_call = "systemctl start --no-block yard-agent <\n";
+    let join_call =
+        format!("yard agent join 127.0.0.2:7100 - --name gpu-a --patience 15s <{TOKEN}\n");
+    let calls = format!("yard --version <\nyard agent install <\n{join_call}{start_call}");
     assert_eq!(guest.read("calls"), calls);
     let config: toml::Table = guest.read("etc/yard/agent.toml").parse().unwrap();
     assert_eq!(config["address"].as_str(), Some("198.18.0.9"));
     assert_eq!(config["create_accounts"].as_bool(), Some(true));
     assert_eq!(config["labels"][0].as_str(), Some("site=Köln"));
     assert_eq!(config["power_off_command"].to_string(), r#"["systemctl", "poweroff"]"#);
-    for private in ["etc/yard/agent.toml", "run/cloud-init/instance-data.json"] {
-        assert_eq!(guest.mode(private), 0o600, "{private}");
+    for private_file in ["etc/yard/agent.toml", "run/cloud-init/instance-data.json"] {
+        assert_eq!(guest.mode(private_file), 0o600, "{private_file}");
     }
 
-    // The server is gone: a reboot just before the end needs no second download.
+    // Imitate a reboot just before the join was recorded. The server has exited, so the script must
+    // reuse the downloaded program.
     fs::remove_file(guest.path("var/lib/yard/joined")).unwrap();
-    assert_eq!(guest.boot().0, Some(0));
+    let (code, _) = guest.boot();
+    assert_eq!(code, Some(0));
     assert_eq!(guest.read("calls"), calls.repeat(2));
-    assert_eq!(guest.boot().0, Some(0));
-    assert_eq!(guest.read("calls"), calls.repeat(2) + start);
+    // Once the VM has joined, a boot only starts the agent.
+    let (code, _) = guest.boot();
+    assert_eq!(code, Some(0));
+    assert_eq!(guest.read("calls"), calls.repeat(2) + start_call);
     assert_eq!(guest.read("etc/hosts"), "127.0.0.1 localhost\n198.18.0.9 gpu-a\n");
 }
 
 #[test]
 fn a_program_that_cannot_run_is_explained() {
-    let foreign = [b"\x7fELF".as_slice(), &[0xff; 60]].concat();
-    let old_libc = b"#!/bin/sh\necho \"version GLIBC_2.99 not found\"; exit 1\n";
-    for (program, expected) in [(&foreign[..], "not built for"), (&old_libc[..], "GLIBC_2.99")] {
+    let wrong_architecture = [b"\x7fELF".as_slice(), &[0xff; 60]].concat();
+    let needs_newer_libc = b"#!/bin/sh\necho \"version GLIBC_2.99 not found\"; exit 1\n";
+    for (program, expected) in
+        [(&wrong_architecture[..], "not built for"), (&needs_newer_libc[..], "GLIBC_2.99")]
+    {
         let (code, console) =
             Guest::with_agent_toml(program, &[program], "power_off_command = []").boot();
-        assert_eq!(code, Some(78), "{console}");
+        assert_eq!(code, Some(EXIT_NO_RETRY), "{console}");
         assert!(console.contains(expected) && console.contains("first_boot.programs"), "{console}");
     }
 }
 
-/// A power-off command that only writes a file, and ends the script as a power-off would.
+/// An `agent.toml` whose power-off command only writes to `$CALLS`, and kills the script as a real
+/// power-off would.
 const FAKE_POWER_OFF: &str = "'power_off_command' = [\n  'sh', # a [comment]\n  '-c',\n  \
                               'echo off >>$CALLS; kill $PPID',\n]\npower_off_after_ms = 1_000\n";
 
 #[test]
 fn a_vm_that_cannot_join_powers_off() {
-    let broken = b"#!/bin/sh\nexit 1\n";
-    // Either no server answers, or the program does not run.
-    for responses in [&[][..], &[&broken[..]]] {
-        let guest = Guest::with_agent_toml(broken, responses, FAKE_POWER_OFF);
+    let broken_program = b"#!/bin/sh\nexit 1\n";
+    // Either the download fails, or the downloaded program does not run.
+    for responses in [&[][..], &[&broken_program[..]]] {
+        let guest = Guest::with_agent_toml(broken_program, responses, FAKE_POWER_OFF);
         let (_, console) = guest.boot();
         assert_eq!(guest.read("calls"), "off\n", "{console}");
         assert!(console.contains("powering off: this VM has not joined"), "{console}");
@@ -198,7 +212,9 @@ fn a_vm_that_cannot_join_powers_off() {
 fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
     let guest = Guest::with_agent_toml(b"", &[], FAKE_POWER_OFF);
     guest.write("var/lib/yard/joined", "");
+    // The script started long ago, so the power-off would be due.
     guest.write("run/yard-first-boot/started", "-1e9");
+    // This `systemctl` fails once, which makes the script check for a power-off before it retries.
     guest.write("bin/systemctl", "#!/bin/sh\n[ -e $CALLS ] || { : >$CALLS; exit 1; }\n");
     let (code, console) = guest.boot();
     assert!(console.contains("retrying"), "{console}");
@@ -207,8 +223,8 @@ fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
 
 #[test]
 fn an_older_agent_gets_no_setting_that_it_would_refuse() {
-    let old = b"#!/bin/sh\necho yard 0.10.0\n";
-    let guest = Guest::new(old, &[old]);
+    let old_program = b"#!/bin/sh\necho yard 0.10.0\n";
+    let guest = Guest::new(old_program, &[old_program]);
     let (code, console) = guest.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("warning: yard 0.10.0 does not power off"), "{console}");

@@ -1,4 +1,4 @@
-//! Answers the leader's question which VMs exist.
+//! Answers the leader's query for the VMs that exist in the provider's account.
 
 use super::{Caller, clean};
 use crate::driver::{ListedVm, VmState};
@@ -11,12 +11,13 @@ use yard_core::provision::ProviderError;
 use yard_proto::instance::QUERY_TIMEOUT;
 use yard_proto::v1;
 
-/// The VMs in one answer. With more, the answer says that it is incomplete.
+/// The most VMs in one answer. If there are more, the answer is marked as incomplete.
 const VMS_MAX: usize = 2_000;
-/// Failed deletions that are remembered. A further one replaces another.
+/// The most failed deletions that are remembered. Beyond that, a new one evicts another.
 const DELETE_ERRORS_MAX: usize = 256;
 
-/// Why the last delete call for a VM failed, by name. An unknown VM has no record to hold that.
+/// The error of the last delete call for each VM, by VM name. It is kept here because a VM that the
+/// cluster does not know has no record in the state.
 #[derive(Default)]
 pub(super) struct DeleteErrors(Mutex<BTreeMap<Box<str>, Box<str>>>);
 
@@ -37,11 +38,11 @@ impl DeleteErrors {
     }
 }
 
-/// The VMs that exist, including stopped ones, which may still cost money.
+/// Lists the VMs that exist, including stopped ones, which may still cost money.
 pub(super) async fn list(caller: &Caller, cluster: ClusterId) -> v1::ProviderVms {
-    let listed = timeout(QUERY_TIMEOUT, caller.driver.list(cluster)).await;
-    match listed.unwrap_or_else(|_| Err(transient("the call timed out"))) {
-        Ok(listed) => answer(listed, &caller.delete_errors),
+    let result = timeout(QUERY_TIMEOUT, caller.driver.list(cluster)).await;
+    match result.unwrap_or_else(|_| Err(transient("the call timed out"))) {
+        Ok(listed_vms) => answer(listed_vms, &caller.delete_errors),
         Err(error) => {
             let error = format!("its list call failed: {}", clean(error).message);
             v1::ProviderVms { error, ..Default::default() }
@@ -49,14 +50,15 @@ pub(super) async fn list(caller: &Caller, cluster: ClusterId) -> v1::ProviderVms
     }
 }
 
-fn answer(mut listed: Vec<ListedVm>, delete_errors: &DeleteErrors) -> v1::ProviderVms {
-    listed.retain(|vm| !matches!(vm.state, VmState::NotFound | VmState::Terminated { .. }));
+fn answer(mut listed_vms: Vec<ListedVm>, delete_errors: &DeleteErrors) -> v1::ProviderVms {
+    listed_vms.retain(|vm| !matches!(vm.state, VmState::NotFound | VmState::Terminated { .. }));
     let mut answer = v1::ProviderVms::default();
-    if listed.len() > VMS_MAX {
-        answer.error = format!("it has {} VMs, of which only {VMS_MAX} are shown", listed.len());
+    if listed_vms.len() > VMS_MAX {
+        answer.error =
+            format!("it has {} VMs, of which only {VMS_MAX} are shown", listed_vms.len());
     }
     let errors = delete_errors.lock();
-    answer.vms.extend(listed.into_iter().take(VMS_MAX).map(|vm| v1::Vm {
+    answer.vms.extend(listed_vms.into_iter().take(VMS_MAX).map(|vm| v1::Vm {
         delete_error: errors.get(&vm.name).map(ToString::to_string).unwrap_or_default(),
         name: vm.name.into(),
         zone: vm.zone.unwrap_or_default().into(),
@@ -74,19 +76,21 @@ mod tests {
     fn an_answer_omits_deleted_vms_and_says_when_it_is_incomplete() {
         let vm =
             |number: usize, state| ListedVm { name: number.to_string().into(), zone: None, state };
-        let mut listed: Vec<_> =
+        let mut listed_vms: Vec<_> =
             (0..VMS_MAX).map(|number| vm(number, VmState::Stopped { reclaimed: false })).collect();
-        listed.push(vm(VMS_MAX, VmState::Terminated { reclaimed: false, error: None }));
+        listed_vms.push(vm(VMS_MAX, VmState::Terminated { reclaimed: false, error: None }));
         let errors = DeleteErrors::default();
         for number in 0..=DELETE_ERRORS_MAX {
             errors.record(&number.to_string(), Some(&transient("locked")));
         }
         errors.record("2", None);
-        let complete = answer(listed.clone(), &errors);
-        assert_eq!((complete.vms.len(), &*complete.error), (VMS_MAX, ""));
-        let first: Vec<&str> = complete.vms[..3].iter().map(|vm| &*vm.delete_error).collect();
-        assert_eq!(first, ["", "locked", ""]);
-        listed.push(vm(VMS_MAX, VmState::Running));
-        assert!(answer(listed, &errors).error.contains("only 2000 are shown"));
+        let complete_answer = answer(listed_vms.clone(), &errors);
+        assert_eq!((complete_answer.vms.len(), &*complete_answer.error), (VMS_MAX, ""));
+        // The error of VM 0 was evicted, and that of VM 2 was cleared by a successful delete.
+        let first_errors: Vec<&str> =
+            complete_answer.vms[..3].iter().map(|vm| &*vm.delete_error).collect();
+        assert_eq!(first_errors, ["", "locked", ""]);
+        listed_vms.push(vm(VMS_MAX, VmState::Running));
+        assert!(answer(listed_vms, &errors).error.contains("only 2000 are shown"));
     }
 }

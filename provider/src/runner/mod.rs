@@ -44,28 +44,35 @@ pub async fn run(config: Config, context: &Context, version: &str) -> Result<(),
     };
     tracing::info!(driver = config.driver, account = &*instance.account, "provider starting");
     let hello = ProviderHello { instance }.to_payload().map_err(unreadable)?;
-    let limit = Duration::from_millis(config.call_timeout_ms);
+    let call_timeout = Duration::from_millis(config.call_timeout_ms);
     let delete_errors = DeleteErrors::default();
-    let caller = Arc::new(Caller { driver, first_boot: config.first_boot, limit, delete_errors });
+    let caller = Arc::new(Caller {
+        driver,
+        first_boot: config.first_boot,
+        limit: call_timeout,
+        delete_errors,
+    });
     let reconciler = Reconciler::new(settings.polling());
-    let list_now = Notify::new();
-    let (active, work) = watch::channel(None);
+    let list_requested = Notify::new();
+    let (session_tx, session_rx) = watch::channel(None);
     tokio::select! {
-        result = service.run(hello, &active) => result,
-        result = reconcile(reconciler, caller.clone(), work, &list_now) => result,
-        () = answer_queries(&service, &caller, &list_now) => Ok(()),
+        result = service.run(hello, &session_tx) => result,
+        result = reconcile(reconciler, caller.clone(), session_rx, &list_requested) => result,
+        () = answer_queries(&service, &caller, &list_requested) => Ok(()),
     }
 }
 
-async fn answer_queries(service: &Service, caller: &Arc<Caller>, list_now: &Notify) {
+/// Answers the leader's queries: for the list of VMs, and for `yard pool check`.
+async fn answer_queries(service: &Service, caller: &Arc<Caller>, list_requested: &Notify) {
     let mut queries = service.queries();
     loop {
-        // The leader reports a query that is not answered.
+        // A query that is missed here gets no answer, and the leader reports that to its client.
         let Ok(query) = queries.recv().await else { continue };
         let caller = caller.clone();
         if let Ok(VmQuery { cluster }) = VmQuery::from_payload(&query.payload) {
-            // The record of unknown VMs should not lag behind what the operator is shown.
-            list_now.notify_one();
+            // Make the reconciler list the VMs too, so that the state's record of unknown VMs does
+            // not lag behind this answer.
+            list_requested.notify_one();
             tokio::spawn(async move {
                 query.answer(inventory::list(&caller, cluster).await.encode_to_vec().into());
             });
@@ -81,7 +88,8 @@ async fn answer_queries(service: &Service, caller: &Arc<Caller>, list_now: &Noti
                     "the cloud responds too slowly, so the remaining checks did not run",
                 );
             }
-            query.answer(CheckPoolResponse { findings: report.0 }.encode_to_vec().into());
+            let Report(findings) = report;
+            query.answer(CheckPoolResponse { findings }.encode_to_vec().into());
         });
     }
 }
@@ -90,61 +98,66 @@ fn unreadable(error: PayloadError) -> ServiceError {
     ServiceError::Failed(error.to_string())
 }
 
+/// Runs the reconciler: passes it the leader's work, makes the calls that it plans, and reports its
+/// observations. `session_rx` has a value only while this is the active instance.
 async fn reconcile(
     mut reconciler: Reconciler,
     caller: Arc<Caller>,
-    mut work: watch::Receiver<Option<Active>>,
-    list_now: &Notify,
+    mut session_rx: watch::Receiver<Option<Active>>,
+    list_requested: &Notify,
 ) -> Result<(), ServiceError> {
-    let start = Instant::now();
-    let now_ms = || u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let mut calls = JoinSet::new();
-    let mut active = None::<Active>;
+    let started_at = Instant::now();
+    let now_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let mut running_calls = JoinSet::new();
+    let mut session = None::<Active>;
     loop {
-        // No call starts from work that has been replaced or withdrawn.
-        if work.has_changed().unwrap_or(false) {
-            let next = work.borrow_and_update().clone();
-            if !active.as_ref().zip(next.as_ref()).is_some_and(|(a, b)| a.is_same_session(b)) {
+        // Apply changes before planning, so that no call starts for work that has been replaced or
+        // withdrawn.
+        if session_rx.has_changed().unwrap_or(false) {
+            let latest_session = session_rx.borrow_and_update().clone();
+            let is_same_session = match (&session, &latest_session) {
+                (Some(previous), Some(latest)) => previous.is_same_session(latest),
+                _ => false,
+            };
+            if !is_same_session {
                 reconciler.disconnect();
             }
-            if let Some(next) = &next {
-                reconciler.set_work(
-                    ProviderWork::from_payload(&next.work).map_err(unreadable)?,
-                    now_ms(),
-                );
+            if let Some(latest) = &latest_session {
+                let work = ProviderWork::from_payload(&latest.work).map_err(unreadable)?;
+                reconciler.set_work(work, now_ms());
             }
-            active = next;
+            session = latest_session;
         }
         let step = reconciler.step(now_ms());
-        if let Some(active) = &active {
+        if let Some(session) = &session {
             for batch in step.observations.chunks(OBSERVATIONS_MAX) {
                 batch.iter().for_each(log_observation);
-                active.report(batch.to_vec().to_payload().map_err(unreadable)?);
+                session.report(batch.to_vec().to_payload().map_err(unreadable)?);
             }
         }
         for call in step.calls {
             let caller = caller.clone();
-            calls.spawn(async move { (call.id, caller.call(&call).await) });
+            running_calls.spawn(async move { (call.id, caller.call(&call).await) });
         }
-        let wake = step.wake_ms.map(|ms| start + Duration::from_millis(ms));
+        let wake_at = step.wake_ms.map(|wake_ms| started_at + Duration::from_millis(wake_ms));
         tokio::select! {
-            changed = work.changed() => match changed {
-                Ok(()) => work.mark_changed(),
+            changed = session_rx.changed() => match changed {
+                Ok(()) => session_rx.mark_changed(),
                 Err(_) => return Ok(()),
             },
-            Some(finished) = calls.join_next() => {
+            Some(finished) = running_calls.join_next() => {
                 let (id, result) = finished.map_err(|error| {
                     ServiceError::Failed(format!("a driver call failed: {error}"))
                 })?;
                 reconciler.finish(id, result, now_ms());
             }
-            () = list_now.notified() => reconciler.list_now(now_ms()),
-            () = sleep_until(wake.unwrap_or(start)), if wake.is_some() => {}
+            () = list_requested.notified() => reconciler.list_now(now_ms()),
+            () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {}
         }
     }
 }
 
-/// Makes single driver calls.
+/// Makes individual driver calls, with a timeout and logging.
 struct Caller {
     driver: Arc<dyn Driver>,
     first_boot: first_boot::Settings,
@@ -153,33 +166,33 @@ struct Caller {
 }
 
 impl Caller {
-    /// Makes and logs a call, within the time limit. The result contains no token.
+    /// Makes and logs a call, within the timeout. Tokens are redacted from the result.
     async fn call(&self, call: &Call) -> Result<Reply, ProviderError> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let action = call.action.to_string();
-        let is_change =
+        let is_mutation =
             matches!(call.action, Action::Create(_) | Action::Delete(_) | Action::Reboot(_));
-        if is_change {
+        if is_mutation {
             tracing::info!(call = action, "driver call started");
         }
         let result = timeout(self.limit, self.dispatch(call)).await.unwrap_or_else(|_| {
-            let limit = format_duration(self.limit.as_millis());
-            Err(transient(format!("{action} timed out after {limit} (call_timeout_ms)")))
+            let timeout_text = format_duration(self.limit.as_millis());
+            Err(transient(format!("{action} timed out after {timeout_text} (call_timeout_ms)")))
         });
         let result = result.map_err(clean);
-        let elapsed_ms = started.elapsed().as_millis();
+        let elapsed_ms = started_at.elapsed().as_millis();
         if let Action::Delete(vm) = &call.action {
             self.delete_errors.record(&vm.name, result.as_ref().err());
         }
         match &result {
-            Ok(_) if is_change => {
+            Ok(_) if is_mutation => {
                 tracing::info!(call = action, elapsed_ms, "driver call succeeded")
             }
             Ok(_) => tracing::debug!(call = action, elapsed_ms, "driver call succeeded"),
             Err(error) => {
                 let kind = kind_name(error.kind);
-                let why = &*error.message;
-                tracing::warn!(call = action, elapsed_ms, kind, why, "driver call failed");
+                let reason = &*error.message;
+                tracing::warn!(call = action, elapsed_ms, kind, why = reason, "driver call failed");
             }
         }
         result
@@ -188,7 +201,7 @@ impl Caller {
     async fn dispatch(&self, call: &Call) -> Result<Reply, ProviderError> {
         let driver = &self.driver;
         let cluster = call.cluster;
-        let key = |vm: &VmRef| VmKey { cluster, name: vm.name.clone(), zone: vm.zone.clone() };
+        let key_of = |vm: &VmRef| VmKey { cluster, name: vm.name.clone(), zone: vm.zone.clone() };
         match &call.action {
             Action::Describe(shape) => driver.describe(shape).await.map(Reply::Described),
             Action::Create(create) => {
@@ -196,7 +209,7 @@ impl Caller {
                 let token = &create.token;
                 let bootstrap = &create.bootstrap;
                 let vm = NewVm {
-                    key: key(&create.vm),
+                    key: key_of(&create.vm),
                     pool: create.pool.clone(),
                     offering: create.offering.clone(),
                     capacity: create.capacity,
@@ -206,7 +219,7 @@ impl Caller {
                 };
                 driver.create(&vm).await.map(|()| Reply::Done)
             }
-            Action::Get(vm) => Ok(Reply::State(match driver.get(&key(vm)).await? {
+            Action::Get(vm) => Ok(Reply::State(match driver.get(&key_of(vm)).await? {
                 VmState::Failed(error) => VmState::Failed(clean(error)),
                 VmState::Terminated { reclaimed, error } => {
                     VmState::Terminated { reclaimed, error: error.map(clean) }
@@ -214,17 +227,18 @@ impl Caller {
                 state => state,
             })),
             Action::List => driver.list(cluster).await.map(Reply::Listed),
-            Action::Delete(vm) => driver.delete(&key(vm)).await.map(|()| Reply::Done),
-            Action::Reboot(vm) => driver.reboot(&key(vm)).await.map(|()| Reply::Done),
+            Action::Delete(vm) => driver.delete(&key_of(vm)).await.map(|()| Reply::Done),
+            Action::Reboot(vm) => driver.reboot(&key_of(vm)).await.map(|()| Reply::Done),
             Action::BootLog(vm) => {
-                let log = text::redact(&driver.boot_log(&key(vm)).await?);
+                let log = text::redact(&driver.boot_log(&key_of(vm)).await?);
                 Ok(Reply::BootLog(text::tail(&log, BOOT_LOG_BYTES_MAX).into()))
             }
         }
     }
 }
 
-/// Clouds quote the request in their errors, including its user data.
+/// Redacts and truncates an error's message. Clouds quote the request in their errors, including
+/// the user data with its join token.
 fn clean(error: ProviderError) -> ProviderError {
     let message = text::head(&text::redact(&error.message), PROVIDER_MESSAGE_BYTES_MAX).into();
     ProviderError { kind: error.kind, message }
@@ -240,7 +254,7 @@ fn kind_name(kind: ErrorKind) -> &'static str {
     }
 }
 
-/// Logs the observations that the log of calls does not show.
+/// Logs the observations that are not evident from the log lines of the driver calls.
 fn log_observation(observation: &Observation) {
     match observation {
         Observation::Stopped { machine, reclaimed } => {
