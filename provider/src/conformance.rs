@@ -3,8 +3,8 @@
 //! The VM is tagged with a random cluster id, so it joins no cluster, and the test touches no VM of
 //! a real cluster.
 
-use crate::config::{Config, Context};
-use crate::driver::{Driver, NewVm, VmKey, VmState};
+use crate::config::Config;
+use crate::driver::{Context, Driver, NewVm, VmKey, VmState};
 use crate::error::{invalid, transient};
 use crate::text;
 use std::net::{TcpListener, TcpStream};

@@ -4,6 +4,10 @@
 //! cluster's tag, and a driver never touches a VM that lacks the tag.
 
 use crate::check::Report;
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
 use yard_core::provision::{Bootstrap, Capacity, Offering, PoolCheck, ProviderError, Resources};
 pub use yard_core::provision::{ListedVm, VmState};
@@ -72,4 +76,58 @@ pub trait Driver: Send + Sync {
     async fn check(&self, _pool: &PoolCheck, _vms: &[NewVm], report: &mut Report) {
         report.warn("settings", "this driver cannot check images, networks or quotas in advance");
     }
+}
+
+/// The settings of one driver.
+pub trait DriverSettings: Debug + Send + Sync {
+    /// Checks the prerequisites of the driver, and creates it.
+    ///
+    /// # Errors
+    /// If a program or a file is missing; the message names the fix.
+    fn open(&self, context: &Context) -> Result<Arc<dyn Driver>, ProviderError>;
+
+    /// Whether its machines are processes of this host, which must outlive the service.
+    fn runs_machines_here(&self) -> bool;
+
+    /// Whether its machines read cloud-init data. Otherwise `[first_boot]` is refused.
+    fn uses_first_boot(&self) -> bool {
+        true
+    }
+
+    /// The agent's name for the cloud whose eviction notices its machines watch.
+    fn notices(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// The pools that have their own table. None: the driver itself interprets a pool's name.
+    fn pool_tables(&self) -> Option<Vec<&str>> {
+        Some(Vec::new())
+    }
+
+    /// The host of the metadata service from which it gets this VM's cloud identity, if it does.
+    fn metadata_host(&self) -> Option<&str> {
+        None
+    }
+
+    /// How consistent its answers are, and how often it is asked for a list.
+    fn polling(&self) -> reconcile::Settings {
+        if self.runs_machines_here() {
+            reconcile::Settings { visibility_ms: 0, list_interval_ms: 2_000 }
+        } else {
+            reconcile::Settings { visibility_ms: 60_000, list_interval_ms: 60_000 }
+        }
+    }
+}
+
+/// What the program gives to a driver.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The service's data directory; absolute.
+    pub directory: PathBuf,
+    /// The `yard` program.
+    pub program: PathBuf,
+    /// Kills the shims and ranks of the stopped agent with this configuration file. It blocks.
+    pub kill_jobs: fn(&Path) -> Result<(), String>,
+    /// Removes the cgroups and the data directory of that agent. It blocks.
+    pub remove_agent: fn(&Path) -> Result<(), String>,
 }

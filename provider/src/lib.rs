@@ -2,7 +2,8 @@
 //!
 //! - `runner`: makes the calls that the reconciler plans; `text`: redacts and truncates their
 //!   results
-//! - `driver`: the provider contract; `error`: constructors of its errors
+//! - `driver`: the provider contract, and the traits that a driver implements
+//! - `error`: constructors of the errors that drivers return
 //! - `config`: the configuration file, and the list of drivers
 //! - `first_boot`: the cloud-init data that turns a stock image into a node
 //! - `local`, `qemu`, `command`: the drivers for agent processes, VMs on this host, and the

@@ -9,8 +9,7 @@
 //! token        its join token, until it has joined
 //! ```
 
-use crate::config::{Context, DriverSettings};
-use crate::driver::{Driver, ListedVm, NewVm, VmKey, VmState};
+use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
 use crate::error::{capacity, invalid, transient};
 use crate::host::{Vm, Vms};
 use crate::shape::Shape;

@@ -11,8 +11,7 @@ mod protocol;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use crate::config::{Context, DriverSettings};
-use crate::driver::{Driver, ListedVm, NewVm, VmKey, VmState};
+use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
 use crate::error::{invalid, transient};
 use program::Program;
 use protocol::{BootLog, Described, Done, Listed, Request, State};

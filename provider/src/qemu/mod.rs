@@ -20,8 +20,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use crate::config::{Context, DriverSettings};
-use crate::driver::{Driver, ListedVm, NewVm, VmKey, VmState};
+use crate::driver::{Context, Driver, DriverSettings, ListedVm, NewVm, VmKey, VmState};
 use crate::error::{capacity, file_error, invalid};
 use crate::host::{Vm, Vms};
 use crate::shape::Shape;

@@ -3,8 +3,8 @@
 mod inventory;
 
 use crate::check::{self, Report};
-use crate::config::{Config, Context};
-use crate::driver::{Driver, NewVm, VmKey, VmState};
+use crate::config::Config;
+use crate::driver::{Context, Driver, NewVm, VmKey, VmState};
 use crate::error::transient;
 use crate::{first_boot, text};
 use inventory::DeleteErrors;
