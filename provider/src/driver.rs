@@ -78,7 +78,7 @@ pub trait Driver: Send + Sync {
     }
 }
 
-/// The settings of one driver.
+/// A driver's table in the configuration file, from which the driver is created.
 pub trait DriverSettings: Debug + Send + Sync {
     /// Checks the prerequisites of the driver, and creates it.
     ///
@@ -86,30 +86,31 @@ pub trait DriverSettings: Debug + Send + Sync {
     /// If a program or a file is missing; the message names the fix.
     fn open(&self, context: &Context) -> Result<Arc<dyn Driver>, ProviderError>;
 
-    /// Whether its machines are processes of this host, which must outlive the service.
+    /// Whether the driver's machines are processes of this host, which must outlive the service.
     fn runs_machines_here(&self) -> bool;
 
-    /// Whether its machines read cloud-init data. Otherwise `[first_boot]` is refused.
+    /// Whether the driver's machines read cloud-init data. If not, `[first_boot]` is refused.
     fn uses_first_boot(&self) -> bool {
         true
     }
 
-    /// The agent's name for the cloud whose eviction notices its machines watch.
+    /// The value of the agent's setting `cloud`, which selects the cloud whose notices it watches.
     fn notices(&self) -> Option<&'static str> {
         None
     }
 
-    /// The pools that have their own table. None: the driver itself interprets a pool's name.
+    /// The names of the pools that have their own table in the configuration. `None` if the driver
+    /// passes a pool's name on, so that any name may have an effect.
     fn pool_tables(&self) -> Option<Vec<&str>> {
         Some(Vec::new())
     }
 
-    /// The host of the metadata service from which it gets this VM's cloud identity, if it does.
+    /// The host of the metadata service, if the driver gets its credentials from one.
     fn metadata_host(&self) -> Option<&str> {
         None
     }
 
-    /// How consistent its answers are, and how often it is asked for a list.
+    /// How long a new VM may stay invisible to the driver, and how often VMs are listed.
     fn polling(&self) -> reconcile::Settings {
         if self.runs_machines_here() {
             reconcile::Settings { visibility_ms: 0, list_interval_ms: 2_000 }
@@ -119,15 +120,16 @@ pub trait DriverSettings: Debug + Send + Sync {
     }
 }
 
-/// What the program gives to a driver.
+/// The paths and cleanup functions that the `yard` program passes to a driver.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// The service's data directory; absolute.
+    /// The absolute path of the service's data directory.
     pub directory: PathBuf,
-    /// The `yard` program.
+    /// The path of the `yard` program.
     pub program: PathBuf,
-    /// Kills the shims and ranks of the stopped agent with this configuration file. It blocks.
+    /// Kills the shims and ranks of a stopped agent, given its configuration file. Blocks.
     pub kill_jobs: fn(&Path) -> Result<(), String>,
-    /// Removes the cgroups and the data directory of that agent. It blocks.
+    /// Removes the cgroups and the data directory of a stopped agent, given its configuration file.
+    /// Blocks.
     pub remove_agent: fn(&Path) -> Result<(), String>,
 }
