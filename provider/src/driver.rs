@@ -4,6 +4,10 @@
 //! cluster's tag, and a driver never touches a VM that lacks the tag.
 
 use crate::check::Report;
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use yard_autoscaler::reconcile;
 use yard_common::id::ClusterId;
 use yard_core::provision::{Bootstrap, Capacity, Offering, PoolCheck, ProviderError, Resources};
 pub use yard_core::provision::{ListedVm, VmState};
@@ -16,34 +20,34 @@ pub struct VmKey {
     pub cluster: ClusterId,
     /// The VM's name: a DNS label.
     pub name: Box<str>,
-    /// Its zone; none: the default zone.
+    /// The VM's zone; `None` for the default zone.
     pub zone: Option<Box<str>>,
 }
 
 /// The arguments of a create call. They are equal each time that the call is repeated.
 #[derive(Clone)]
 pub struct NewVm {
-    /// The VM.
+    /// The VM's cluster, name and zone.
     pub key: VmKey,
-    /// The name of its pool.
+    /// The name of the VM's pool.
     pub pool: Box<str>,
-    /// Its shape and zone.
+    /// The VM's shape and zone.
     pub offering: Offering,
-    /// How it is bought.
+    /// The capacity type: reserved, dedicated (on demand) or spot.
     pub capacity: Capacity,
-    /// Its image, and how it finds the cluster.
+    /// The VM's image, and the information that it needs to join the cluster.
     pub bootstrap: Bootstrap,
-    /// Its join token.
+    /// The VM's join token.
     pub token: Zeroizing<String>,
-    /// Its first-boot data in cloud-init's format, which contains the token.
+    /// The first-boot data in cloud-init's format, which contains the token.
     pub user_data: Zeroizing<String>,
 }
 
-/// A source of VMs.
+/// Creates, inspects and deletes the VMs of one cloud account or host.
 #[tonic::async_trait]
 pub trait Driver: Send + Sync {
-    /// Identifies the set of VMs that this driver can see. Instances with equal accounts can
-    /// replace each other.
+    /// Identifies the set of VMs that this driver can see. Service instances with equal accounts
+    /// can replace each other.
     fn account(&self) -> String;
 
     /// The resources of a shape.
@@ -67,9 +71,65 @@ pub trait Driver: Send + Sync {
     /// The end of a VM's console output.
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError>;
 
-    /// Reports what would keep it from creating VMs like these, one for each offering of the pool
-    /// and at least one. It creates nothing.
+    /// Reports problems that would prevent the creation of the pool's VMs, and creates nothing.
+    /// `vms` has a sample for each of the pool's offerings, and is never empty.
     async fn check(&self, _pool: &PoolCheck, _vms: &[NewVm], report: &mut Report) {
         report.warn("settings", "this driver cannot check images, networks or quotas in advance");
     }
+}
+
+/// A driver's table in the configuration file, from which the driver is created.
+pub trait DriverSettings: Debug + Send + Sync {
+    /// Checks the prerequisites of the driver, and creates it.
+    ///
+    /// # Errors
+    /// If a program or a file is missing; the message names the fix.
+    fn open(&self, context: &Context) -> Result<Arc<dyn Driver>, ProviderError>;
+
+    /// Whether the driver's machines are processes of this host, which must outlive the service.
+    fn runs_machines_here(&self) -> bool;
+
+    /// Whether the driver's machines read cloud-init data. If not, `[first_boot]` is refused.
+    fn uses_first_boot(&self) -> bool {
+        true
+    }
+
+    /// The value of the agent's setting `cloud`, which selects the cloud whose notices it watches.
+    fn notices(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// The names of the pools that have their own table in the configuration. `None` if the driver
+    /// passes a pool's name on, so that any name may have an effect.
+    fn pool_tables(&self) -> Option<Vec<&str>> {
+        Some(Vec::new())
+    }
+
+    /// The host of the metadata service, if the driver gets its credentials from one.
+    fn metadata_host(&self) -> Option<&str> {
+        None
+    }
+
+    /// How long a new VM may stay invisible to the driver, and how often VMs are listed.
+    fn polling(&self) -> reconcile::Settings {
+        if self.runs_machines_here() {
+            reconcile::Settings { visibility_ms: 0, list_interval_ms: 2_000 }
+        } else {
+            reconcile::Settings { visibility_ms: 60_000, list_interval_ms: 60_000 }
+        }
+    }
+}
+
+/// The paths and cleanup functions that the `yard` program passes to a driver.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The absolute path of the service's data directory.
+    pub directory: PathBuf,
+    /// The path of the `yard` program.
+    pub program: PathBuf,
+    /// Kills the shims and ranks of a stopped agent, given its configuration file. Blocks.
+    pub kill_jobs: fn(&Path) -> Result<(), String>,
+    /// Removes the cgroups and the data directory of a stopped agent, given its configuration file.
+    /// Blocks.
+    pub remove_agent: fn(&Path) -> Result<(), String>,
 }
